@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 import msgspec
@@ -46,7 +46,6 @@ from outrider.units import rfc3339_text
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON lines.")
 reason_option = click.option("--reason", default="", help="Why; recorded in the audit log.")
-T = TypeVar("T")
 #: Dead letters that `outbox retry --all` sends again at once.
 RETRY_MAX: Final = 10_000
 NULL: Final = msgspec.Raw(b"null")
@@ -445,7 +444,7 @@ async def export_incident(config: Path | None, incident: str, raw: bool) -> str:
     return await with_ledger(config, work)
 
 
-async def with_ledger(config: Path | None, work: Callable[[Ledger], Awaitable[T]]) -> T:
+async def with_ledger[T](config: Path | None, work: Callable[[Ledger], Awaitable[T]]) -> T:
     """Open the site's ledger for one piece of work.
 
     Raises:

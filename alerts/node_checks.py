@@ -104,7 +104,7 @@ class NodeCheckRunner:
             await asyncio.sleep(REPEAT_SECONDS)
 
 
-async def _cancel(tasks: list["asyncio.Task[None]"]) -> None:
+async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

@@ -47,7 +47,7 @@ class Redactor:
         try:
             message = json.loads(body)
             data = message["data"]
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return body
         clean = {
             name: self.text(data[name]) for name in TEXT_FIELDS if isinstance(data.get(name), str)

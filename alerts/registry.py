@@ -5,7 +5,6 @@ Modules are imported only for the kinds that the site uses.
 
 from collections.abc import Iterator, Mapping
 from importlib.metadata import entry_points
-from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
@@ -25,7 +24,7 @@ _SECTIONS: Final = (
     *("targets", "alertmanagers", "notify", "commands", "traces"),
     *("slurm", "kubernetes", "hosts"),
 )
-_NO_SWITCHES: Mapping[str, str] = MappingProxyType({})
+_NO_SWITCHES: Mapping[str, str] = frozendict()
 
 
 def make_senders(

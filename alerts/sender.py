@@ -144,7 +144,7 @@ async def read_excerpt(answer: aiohttp.ClientResponse) -> str:
     """Return the beginning of the body; empty if it does not arrive."""
     try:
         text = (await answer.content.read(BODY_EXCERPT_BYTES)).decode("utf-8", "replace")
-    except (TimeoutError, aiohttp.ClientError, OSError):
+    except TimeoutError, aiohttp.ClientError, OSError:
         return ""
     return text.strip()
 
@@ -190,7 +190,7 @@ def retry_after_seconds(retry_after: str | None, now_wall: float) -> float | Non
     except ValueError:
         try:
             seconds = parsedate_to_datetime(retry_after).timestamp() - now_wall
-        except (ValueError, OverflowError, TypeError):
+        except ValueError, OverflowError, TypeError:
             return None
     if math.isnan(seconds):
         return None

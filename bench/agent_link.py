@@ -74,7 +74,7 @@ class Witness:
         try:
             with urllib.request.urlopen(self._request, timeout=2) as answer:
                 text = answer.read().decode()
-        except (urllib.error.URLError, OSError):
+        except urllib.error.URLError, OSError:
             return 0
         rows = [
             line

@@ -131,14 +131,14 @@ def outcome(tool, states, folder, kind, chance):
     set_state(tool, [torch.zeros_like(tensor) for tensor in states[0]])
     try:
         tool.load(folder)
-    except (Exception, dcp.CheckpointException):
+    except Exception, dcp.CheckpointException:
         return "error"
-    if all(map(torch.equal, tool.tensors(), states[1])):
+    if all(map(torch.equal, tool.tensors(), states[1], strict=False)):
         return "harmless"
     restarted_from_zero = isinstance(tool, Outrider) and tool.restored == 0
     return (
         "older one"
-        if restarted_from_zero and all(map(torch.equal, tool.tensors(), states[0]))
+        if restarted_from_zero and all(map(torch.equal, tool.tensors(), states[0], strict=False))
         else "silently wrong"
     )
 

@@ -191,7 +191,7 @@ class Flight(Collector):
             with open(descriptor, "rb") as opened:
                 content = opened.read(DUMP_BYTES_MAX)
             dumps = [make_dump(raw, file.rank, path) for raw in _parse(content, path)]
-        except (OSError, InputError):
+        except OSError, InputError:
             return []  # no dump, or a partial one: the complete one has another time stamp
         return [self._dump_signal(dump, file.owner, made_t, now) for dump in dumps]
 
@@ -240,7 +240,7 @@ def _version(path: str) -> tuple[int, int] | None:
     """Return modification time and size of a regular file; None if there is none."""
     try:
         status = os.stat(path)
-    except (OSError, ValueError):  # ValueError: a rank has reported a text that is no path
+    except OSError, ValueError:  # ValueError: a rank has reported a text that is no path
         return None
     return (status.st_mtime_ns, status.st_size) if stat.S_ISREG(status.st_mode) else None
 

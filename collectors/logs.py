@@ -249,7 +249,7 @@ def parse_json_step(line: str) -> tuple[int, dict[str, float]] | None:
         return None
     try:
         record = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(record, dict):
         return None

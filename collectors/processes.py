@@ -161,7 +161,7 @@ def parse_stat(text: str) -> tuple[str, str, int, int] | None:
         end = text.rindex(")")
         fields = text[end + 2 :].split(None, 20)
         return text[:end].partition("(")[2], fields[0], int(fields[1]), int(fields[19])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return None
 
 

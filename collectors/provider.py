@@ -163,7 +163,7 @@ class Provider(Collector):
 def _parse_object(text: str, name: str) -> JsonObject:
     try:
         found = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise CollectorError(f"{name}: the answer is not JSON") from None
     if not isinstance(found, dict):
         raise CollectorError(f"{name}: the answer is not an object")

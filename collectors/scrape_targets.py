@@ -57,9 +57,7 @@ def targets(config: Path | None, folder: Path) -> int:
     return 0
 
 
-def agent_targets(
-    fleet: "FleetSection", agent: "AgentSection", site: str
-) -> list[dict[str, object]]:
+def agent_targets(fleet: FleetSection, agent: AgentSection, site: str) -> list[dict[str, object]]:
     """Return one entry per node: its agent's address, and labels from `[fleet]`.
 
     Empty if the agents' metrics endpoint is switched off.

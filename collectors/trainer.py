@@ -98,7 +98,7 @@ def parse_event(record: bytes) -> list[StepScalar]:
                 for inner, body in _fields(value):
                     if inner == 1 and isinstance(body, bytes) and (pair := _parse_value(body)):
                         found.append(pair)
-    except (IndexError, struct.error, ValueError):
+    except IndexError, struct.error, ValueError:
         return []
     return [StepScalar(step, tag, number) for tag, number in found]
 

@@ -112,7 +112,7 @@ class ClusterView(msgspec.Struct, frozen=True, kw_only=True):
     json: Any
 
 
-def read_cluster(client: "Client") -> ClusterView:
+def read_cluster(client: Client) -> ClusterView:
     """Ask a witness. Jobs have steps only if it serves the console."""
     from detectors.witness.api.client import RefusedError
 
@@ -141,7 +141,7 @@ def screen(
     *,
     height: int | None,
     stale: str | None = None,
-) -> "Group":
+) -> Group:
     """Return one screen.
 
     Args:
@@ -179,7 +179,7 @@ def screen(
     return Group(*parts)
 
 
-def _head(status: StatusView, stale: str | None) -> "Text":
+def _head(status: StatusView, stale: str | None) -> Text:
     from rich.text import Text
 
     from detectors.operators.terminal_output import plain
@@ -213,7 +213,7 @@ def _head(status: StatusView, stale: str | None) -> "Text":
     return head
 
 
-def _jobs_table(jobs: Sequence[JobLine], rates: StepRates, limit: int) -> "Table":
+def _jobs_table(jobs: Sequence[JobLine], rates: StepRates, limit: int) -> Table:
     from rich.box import SIMPLE
     from rich.table import Table
     from rich.text import Text
@@ -251,7 +251,7 @@ def _state_text(job: JobLine) -> str:
     return job.lifecycle or job.phase or "?"
 
 
-def _incident_texts(incidents: Sequence[IncidentView], limit: int, *, wrap: bool) -> list["Text"]:
+def _incident_texts(incidents: Sequence[IncidentView], limit: int, *, wrap: bool) -> list[Text]:
     """Return the most severe incidents; suspicions come last."""
     from rich.text import Text
 
@@ -271,7 +271,7 @@ def _incident_texts(incidents: Sequence[IncidentView], limit: int, *, wrap: bool
     return texts
 
 
-def _run_live(client: "Client", interval: float) -> int:
+def _run_live(client: Client, interval: float) -> int:
     """Update the screen until q is pressed or the input ends.
 
     While no witness answers, the last data is shown with its age.

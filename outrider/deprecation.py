@@ -5,9 +5,7 @@ import importlib
 import operator
 import warnings
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-_Class = TypeVar("_Class", bound=type)
+from typing import Any
 
 
 def warn_renamed(old: str, new: str) -> None:
@@ -35,10 +33,10 @@ def renamed_names(module: str, **new_names: str | tuple[str, str]) -> Callable[[
     return get
 
 
-def renamed_fields(**new_names: str) -> Callable[[_Class], _Class]:
+def renamed_fields[Class: type](**new_names: str) -> Callable[[Class], Class]:
     """Return a decorator that lets a dataclass take and give fields under their old names."""
 
-    def decorate(kind: _Class) -> _Class:
+    def decorate(kind: Class) -> Class:
         init = vars(kind)["__init__"]
 
         @functools.wraps(init)

@@ -28,7 +28,7 @@ class FleetChange(
     rails: dict[str, tuple[str, ...]] | None = None
 
     @classmethod
-    def between(cls, old: Fleet, new: Fleet) -> "FleetChange":
+    def between(cls, old: Fleet, new: Fleet) -> FleetChange:
         """Return what turns `old` into `new`, apart from the order of the nodes."""
         # As tuples: nodes of a configuration and of a trace have different classes.
         facts = msgspec.structs.astuple

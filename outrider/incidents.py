@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -181,7 +181,7 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
         """Whether the fault asks for a rerun, whose verdict is to replace it."""
         return self.replay is not None and self.verdict is None
 
-    def update(self, newer: "FaultDetails") -> bool:
+    def update(self, newer: FaultDetails) -> bool:
         """Take over every value that `newer` has. Return whether one changed."""
         changed = False
         for name in self.__struct_fields__:
@@ -311,7 +311,7 @@ class Vote(msgspec.Struct, frozen=True, kw_only=True):
         keys = self.details.replaces
         return (keys,) if isinstance(keys, str) else keys
 
-    def shifted(self, seconds: float) -> "Vote":
+    def shifted(self, seconds: float) -> Vote:
         """Return the vote with its times on a clock that is `seconds` ahead."""
         since = self.details.since
         silent_since = self.details.silent_since
@@ -440,10 +440,7 @@ class JobOutage(msgspec.Struct, frozen=True, kw_only=True):
     launch: str = ""
 
 
-_Timed = TypeVar("_Timed", JobCondition, JobOutage)
-
-
-def shifted(state: _Timed, seconds: float) -> _Timed:
+def shifted[Timed: (JobCondition, JobOutage)](state: Timed, seconds: float) -> Timed:
     """Return a job's state with its times on a clock that is `seconds` ahead."""
     until = state.until and round(state.until + seconds, 3)
     return msgspec.structs.replace(state, since=round(state.since + seconds, 3), until=until)

@@ -8,10 +8,9 @@ leaves it, such as a webhook or an order, has the name and the id as two fields.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 _SPARE_OF: Final = "outrider-spare-of="
-_Row = TypeVar("_Row")
 
 
 def job_key(name: str, job_id: object = None) -> str:
@@ -70,11 +69,11 @@ def from_short_form(form: str, job_id: str) -> str:
     return form if "@" in form and id_of(form) == job_id else job_key(form, job_id)
 
 
-def by_key(table: Mapping[str, _Row], id_in: Callable[[_Row], str]) -> dict[str, _Row]:
+def by_key[Row](table: Mapping[str, Row], id_in: Callable[[Row], str]) -> dict[str, Row]:
     """Return a stored table of jobs with their keys."""
     return {from_short_form(form, id_in(row)): row for form, row in table.items()}
 
 
-def by_name(table: Mapping[str, _Row]) -> dict[str, _Row]:
+def by_name[Row](table: Mapping[str, Row]) -> dict[str, Row]:
     """Return a table of jobs as it is stored; see `short_forms`."""
     return {form: table[key] for key, form in short_forms(table).items()}

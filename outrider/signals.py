@@ -121,16 +121,16 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
             if value is not None
         }
 
-    def __or__(self, newer: "Subject") -> "Subject":
+    def __or__(self, newer: Subject) -> Subject:
         """Return the names of both; those of `newer` replace older ones."""
         return msgspec.structs.replace(self, **newer.names())
 
     @staticmethod
-    def of(key: str, name: str) -> "Subject":
+    def of(key: str, name: str) -> Subject:
         """Return the subject with one name; `key` is a field."""
         return msgspec.structs.replace(Subject(), **{key: name})
 
-    def without(self, *keys: str) -> "Subject":
+    def without(self, *keys: str) -> Subject:
         """Return the subject without these keys."""
         return msgspec.structs.replace(self, **dict.fromkeys(keys))
 
@@ -217,7 +217,7 @@ def as_metric_value(value: Any) -> float | None:
         return None
     try:
         return float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 
@@ -750,7 +750,7 @@ class GroupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         """Whether an operation is not completed."""
         return self.peers is not None or (self.enqueued or 0) > max(self.completed or 0, 0)
 
-    def __or__(self, newer: "GroupRecord") -> "GroupRecord":
+    def __or__(self, newer: GroupRecord) -> GroupRecord:
         """Return the fields of both; `newer` counts where they differ."""
         fields = msgspec.structs.asdict(newer).items()
         return msgspec.structs.replace(self, **{k: v for k, v in fields if v is not None})

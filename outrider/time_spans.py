@@ -29,7 +29,7 @@ def moment(text: str, now: float) -> float:
         return max(0.0, now - sum(float(count) * _UNIT_SECONDS[unit] for count, unit in parts))
     try:
         return max(0.0, datetime.fromisoformat(typed).timestamp())
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise InputError(
             f"{typed[:40]!r} is not a time: write a span such as 12h or 7d, or a date such as "
             "2026-03-01 or 2026-03-01T02:30"

@@ -8,7 +8,7 @@ the context of `inspect`) are read nevertheless, and each key is reported once:
 import re
 import typing
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -17,7 +17,7 @@ from outrider.errors import InputError
 #: Receives a warning: one line without a newline.
 Note = Callable[[str], None]
 #: What is allowed somewhere: a table's keys, a list's elements (`[shape]`), or None: anything.
-Shape: TypeAlias = "dict[str, Shape] | list[Shape] | None"
+type Shape = "dict[str, Shape] | list[Shape] | None"
 _INDEX = re.compile(r"\[\d+\]")
 #: Different unknown keys reported of one file: a file of another kind has a thousand.
 KEYS_MAX = 20

@@ -11,7 +11,7 @@ import time
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from unittest.mock import patch
 
 from aiohttp import web
@@ -64,7 +64,6 @@ CHROMIUM_FLAGS = (
     "--window-size=1280,900",
     "--hide-scrollbars",
 )
-T = TypeVar("T")
 
 
 def fleet_of(count: int, per_rack: int = 16, per_switch: int = 32) -> Fleet:
@@ -198,7 +197,7 @@ class ConsoleSite:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
 
-    def __enter__(self) -> "ConsoleSite":
+    def __enter__(self) -> ConsoleSite:
         self._thread.start()
         self.do(self._open())
         return self
@@ -209,7 +208,7 @@ class ConsoleSite:
         self._thread.join(60)
         self._loop.close()
 
-    def do(self, work: Coroutine[Any, Any, T]) -> T:
+    def do[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the event loop of the site."""
         future: Future[T] = asyncio.run_coroutine_threadsafe(work, self._loop)
         return future.result(120)

@@ -51,7 +51,7 @@ class CollidingFabric:
     _routes: dict[tuple[int, str, str], int] = field(default_factory=dict)
 
     @classmethod
-    def from_seed(cls, nodes: Sequence[str], seed: int) -> "CollidingFabric":
+    def from_seed(cls, nodes: Sequence[str], seed: int) -> CollidingFabric:
         """Return a fabric that is oversubscribed by up to 4:1, and may be cabled in any order."""
         rng = random.Random(seed)  # noqa: S311
         size = rng.choice((8, 16, 32))

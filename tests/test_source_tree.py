@@ -26,7 +26,7 @@ def tracked_files(suffixes: set[str]) -> list[Path]:
     return [path for path in paths if path.suffix in suffixes and path.is_file()]
 
 
-def run_outrider(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def run_outrider(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "outrider.cli.shell", *arguments],
         capture_output=True,

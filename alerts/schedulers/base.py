@@ -151,7 +151,7 @@ class Scheduler(Protocol):
 #: One try at a step, given the seconds waited for it. False: not yet; True: the next may follow.
 StepTry = Callable[[float], Awaitable[Done | bool]]
 #: The steps of a restart: tries, pauses in seconds, and a result, after which nothing is run.
-RestartSteps = AsyncGenerator[StepTry | float | Done, None]
+RestartSteps = AsyncGenerator[StepTry | float | Done]
 #: Waits for at least so many seconds.
 StepPause = Callable[[float], Awaitable[None]]
 #: Pause between two tries at a step, seconds. It grows to ten times that.

@@ -245,7 +245,7 @@ def _malformed_responses(path: str) -> Iterator[None]:
 def _error(status: int, text: str, path: str, retry_after: str | None = None) -> SchedulerError:
     try:
         message = str(json.loads(text).get("message") or text)
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         message = text
     reason = f"{path}: {status} {' '.join(message.split())[:200]}"
     if status in (401, 403):

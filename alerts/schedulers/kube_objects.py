@@ -66,7 +66,7 @@ class Owner:
     body: JsonObject = field(repr=False)
 
     @classmethod
-    def in_folder(cls, folder: str, kind: str, item: JsonObject) -> "Owner":
+    def in_folder(cls, folder: str, kind: str, item: JsonObject) -> Owner:
         """Return an object of the collection `/apis/GROUP/VERSION/..`."""
         group, version = folder.split("/")[2:4]
         return cls(group, version, kind, f"{folder}/{item['metadata']['name']}", item)
@@ -193,7 +193,7 @@ class Owners:
                 self._preferred[group] = found["preferredVersion"]["groupVersion"]
             except Missing:
                 return None  # not cached: the group may be installed later
-            except (KeyError, TypeError):
+            except KeyError, TypeError:
                 reason = f"/apis/{group} names no version"
                 raise SchedulerError(reason, "strange_answer", again=True) from None
         return self._preferred[group]

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from alerts.schedulers.base import (
     Done,
@@ -93,8 +93,6 @@ REPLACED_UP_TO: Final = "outrider.dev/replaced-up-to"
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")
 #: The namespaces are probed for Outrider's role at most once in this time, seconds.
 ROLES_SECONDS: Final = 30.0
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +227,7 @@ class KubernetesScheduler(KubeNodes):
         if self._may_read(found.namespace) and not self._jobs.known(name, launch):
             self._jobs.remember(name, launch, found)
 
-    async def _where_permitted(self, read: Callable[[tuple[str, ...]], Awaitable[_T]]) -> _T:
+    async def _where_permitted[T](self, read: Callable[[tuple[str, ...]], Awaitable[T]]) -> T:
         """Read the jobs' namespaces. One without Outrider's role, as a deleted one, is left out."""
         namespaces = self._known_permitted() or tuple(self._target.namespaces)
         try:

@@ -137,7 +137,7 @@ class LauncherRestarts:
         if known and known.launcher:
             await self._ledger.put_orders(_orders(row, order, known))
 
-    async def _next_attempt(self, order: Data, known: "LedgerJob | None") -> "LedgerJob | None":
+    async def _next_attempt(self, order: Data, known: LedgerJob | None) -> LedgerJob | None:
         """Return what the ledger has on the order's job since `known`."""
         entries = (order.job, job_key(order.job or "", order.launch))
         for control in reversed(await self._ledger.controls(known.number if known else 0)):

@@ -217,7 +217,7 @@ def read_hosts(folder: Path, job: str) -> list[str]:
     """Return the node of each slot by the host file; empty if it cannot be read."""
     try:
         return (folder / f"{file_name(job)}.hosts").read_text(encoding="utf-8").split()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return []
 
 

@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 import aiohttp
@@ -30,7 +30,6 @@ from outrider.config.targets import SlurmTarget
 from outrider.parsers.text.hostlist import expand
 from outrider.protocol.wire import JsonObject
 
-T = TypeVar("T")
 #: Text in scontrol's errors -> (code, a later attempt may succeed).
 _ERRORS: Final = (
     ("munge encode failed", "unauthorised", True),
@@ -374,7 +373,7 @@ class RestApi(ScontrolApi):
         if not self._version:
             try:
                 paths = json.loads(await self._get("/openapi/v3"))["paths"]
-            except (ValueError, KeyError, TypeError, RecursionError):
+            except ValueError, KeyError, TypeError, RecursionError:
                 reason = "slurmrestd returned no OpenAPI document"
                 raise SchedulerError(reason, "strange_answer", again=True) from None
             matches = (re.match(r"/slurm/(v\d+\.\d+\.\d+)/nodes", path) for path in paths)
@@ -435,7 +434,7 @@ def read_records(text: str, key: str, program: str) -> list[JsonObject]:
             for error in answer.get("errors") or ()
         ]
         records = answer.get(key)
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         reason = f"the answer of {program} is not JSON"
         raise SchedulerError(reason, "strange_answer", again=True) from None
     if errors:
@@ -518,7 +517,7 @@ def _wall_time(value: Any) -> float:
     """Return a time of Slurm as seconds since 1970. scontrol's lines have the local time."""
     try:
         return datetime.fromisoformat(value).timestamp()
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return _number(value)
 
 
@@ -616,7 +615,7 @@ def _job_among(records: list[JsonObject], job_id: int) -> SlurmJob:
     return parse_job(_first(own or records, f"there is no job {job_id}", "no_such_job"))
 
 
-def _first(items: list[T], reason: str, code: str) -> T:
+def _first[T](items: list[T], reason: str, code: str) -> T:
     if not items:
         raise SchedulerError(reason, code, again=False)
     return items[0]

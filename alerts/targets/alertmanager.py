@@ -240,7 +240,7 @@ class AlertmanagerSender(Pager):
             log.info("alerts_ended", target=self.name, unknown_incidents=len(ended))
             await self._post(ended, now_wall)
 
-    async def _active_alerts(self) -> list["_ActiveAlert"]:
+    async def _active_alerts(self) -> list[_ActiveAlert]:
         """Return this site's alerts, from the first member that answers."""
         assert self._session is not None
         headers = {"Authorization": f"Bearer {self._token}"} if self._token else {}

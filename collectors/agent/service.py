@@ -90,7 +90,7 @@ class AgentLog:
         line = {"time": now, "level": level, "event": event, **self._fields, **fields}
         try:
             print(json.dumps(line, default=str), file=sys.stderr, flush=True)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
 
 
@@ -479,7 +479,7 @@ class Agent:
         yield from _link_families(self.node, self.links, self.spool.waiting())
 
 
-def _tls_families(listener: "ReloadingContext | None") -> Iterable[MetricFamily]:
+def _tls_families(listener: ReloadingContext | None) -> Iterable[MetricFamily]:
     from outrider.system.tls import certificate_metrics
 
     for name, values, reading in certificate_metrics("agent", listener):
@@ -513,7 +513,7 @@ def _node_address(fleet: FleetSection, node: str) -> str:
     raise InputError(f"no node {node!r} (known: {known})", key="fleet.nodes")
 
 
-def _metrics_tls(section: AgentSection, log: AgentLog) -> "ReloadingContext | None":
+def _metrics_tls(section: AgentSection, log: AgentLog) -> ReloadingContext | None:
     if section.metrics_port == 0 or not section.metrics_tls_cert:
         return None
     from outrider.system.tls import server_context
@@ -526,7 +526,7 @@ def _metrics_server(
     section: AgentSection,
     own_address: str,
     security: SecuritySection,
-    tls: "ReloadingContext | None",
+    tls: ReloadingContext | None,
 ) -> MetricsServer | None:
     if section.metrics_port == 0:
         return None

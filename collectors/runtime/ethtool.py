@@ -90,7 +90,7 @@ def _count_statistics(channel: socket.socket, interface: str) -> int:
     return int(count) if mask else 0
 
 
-def _ioctl(channel: socket.socket, interface: str, buffer: "array.array[int]") -> None:
+def _ioctl(channel: socket.socket, interface: str, buffer: array.array[int]) -> None:
     address, _ = buffer.buffer_info()
     request = struct.pack("16sP16x", interface.encode()[:15], address)
     fcntl.ioctl(channel.fileno(), _SIOCETHTOOL, request)

@@ -44,7 +44,7 @@ def _int_in(descriptor: int) -> int | None:
     try:
         text = os.pread(descriptor, 64, 0)
         number = int(text, 16 if text.startswith((b"0x", b"0X")) else 10)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return number if abs(number) < 1 << 64 else None
 

@@ -79,7 +79,7 @@ class HttpFetcher:
                         raise CollectorError(
                             f"{url}: the answer did not end within {self._seconds:g} s"
                         )
-        except (requests.Timeout, urllib3.exceptions.TimeoutError):
+        except requests.Timeout, urllib3.exceptions.TimeoutError:
             raise CollectorError(f"{url}: no answer within {self._seconds / 2:g} s") from None
         except (requests.RequestException, urllib3.exceptions.HTTPError) as error:
             raise CollectorError(f"{url}: {_reason(error)}") from None
@@ -92,7 +92,7 @@ class HttpFetcher:
             self._session = None
 
 
-def import_requests() -> "tuple[ModuleType, ModuleType]":
+def import_requests() -> tuple[ModuleType, ModuleType]:
     """Import `requests` and `urllib3` without their optional dependencies.
 
     Character set detection alone takes 2 MiB, and the responses are UTF-8; SOCKS is not used.

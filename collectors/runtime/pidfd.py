@@ -27,7 +27,7 @@ def process_start_ticks(pid: int) -> int:
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
         return int(stat[stat.rindex(b")") + 2 :].split()[19])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0
 
 
@@ -44,7 +44,7 @@ def process_parent(pid: int) -> int:
     """Return the pid of a process's parent; 0: no such process."""
     try:
         return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()[1])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0
 
 
@@ -81,7 +81,7 @@ def _zombie_exit_code(pid: int, start_ticks: int) -> int | None:
         if fields[0] != b"Z" or int(fields[19]) != start_ticks:
             return None
         return os.waitstatus_to_exitcode(int(fields[49]))
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return None
 
 

@@ -159,7 +159,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     status: ConsoleStatus | UnsetType = UNSET
     trouble: str | UnsetType = UNSET
 
-    def within(self, scope: JobScope) -> "Update":
+    def within(self, scope: JobScope) -> Update:
         """Return the message without other teams' jobs and incidents."""
         if scope.is_site:
             return self

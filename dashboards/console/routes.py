@@ -157,7 +157,7 @@ def _add_stream(routes: HttpRoutes, feed: Feed, build: str, witnesses: list[str]
             await response.write(encoded(first))
             async for message in messages:
                 await response.write(encoded(message))
-        except (ConnectionError, asyncio.CancelledError):
+        except ConnectionError, asyncio.CancelledError:
             return response
         finally:
             await messages.aclose()  # type: ignore[attr-defined]  # it is a generator

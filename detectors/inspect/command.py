@@ -109,7 +109,7 @@ def inspect(
         for job in answer.jobs if as_json and outcomes else ():
             click.echo(json.dumps(job.to_json(), ensure_ascii=False))
         return _print(answer, context, show_all=show_all, as_json=as_json, share=share)
-    except (OutriderError, click.ClickException, click.Abort, BrokenPipeError):
+    except OutriderError, click.ClickException, click.Abort, BrokenPipeError:
         raise
     except OSError as error:
         name = error.filename or names[0]

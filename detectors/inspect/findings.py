@@ -105,7 +105,7 @@ class FirstFailure:
     """
 
     node: str | None = None
-    frames: "tuple[TracebackFrame, ...]" = ()
+    frames: tuple[TracebackFrame, ...] = ()
     ranks: tuple[int, ...] = ()
     lines: tuple[EvidenceLine, ...] = ()
 
@@ -161,7 +161,7 @@ class Finding:
         quoted = _QUOTATION.search(self.explanation)
         return self.fault, self.culprit, self.title, quoted[0] if quoted else ""
 
-    def with_data(self, **changes: str) -> "Finding":
+    def with_data(self, **changes: str) -> Finding:
         """Return it with other values in `data`."""
         return replace(self, data=msgspec.structs.replace(self.data, **changes))
 

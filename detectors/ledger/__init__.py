@@ -7,7 +7,7 @@ if TYPE_CHECKING:
     from outrider.config.ledger import LedgerSection
 
 
-def make_ledger(section: "LedgerSection") -> "Ledger":
+def make_ledger(section: LedgerSection) -> Ledger:
     """Return the ledger that the configuration names; `open` it before use."""
     if section.backend == "etcd":
         from detectors.ledger.etcd import EtcdLedger

@@ -88,7 +88,7 @@ class EtcdLedger:
         await self._etcd.open()
         try:
             await self._follower.start()
-        except (LedgerError, LaterFormatError):
+        except LedgerError, LaterFormatError:
             await self._etcd.close()
             raise
 

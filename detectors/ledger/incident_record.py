@@ -96,7 +96,7 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     approved: str | None = None
     false_alarm: str | None = None
 
-    def with_time(self, name: str, t: float) -> "IncidentRecord":
+    def with_time(self, name: str, t: float) -> IncidentRecord:
         """Return the record with the time at which something happened."""
         return msgspec.structs.replace(self, times={**self.times, name: t})
 

@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -301,7 +301,7 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     effects: tuple[tuple[str, ResultDetail], ...] = ()
     controls_done: tuple[int, ...] = ()
     council: bytes | None = None
-    controls: tuple["Control", ...] = ()
+    controls: tuple[Control, ...] = ()
     waits_extended: tuple[tuple[str, float], ...] = ()
     waits_ended: tuple[str, ...] = ()
 
@@ -496,10 +496,7 @@ async def wait_and_clear(event: asyncio.Event, timeout_seconds: float) -> bool:
     return True
 
 
-T = TypeVar("T")
-
-
-class GroupCommit(Generic[T]):
+class GroupCommit[T]:
     """Groups writes that may fail together. Each caller waits, so no more are queued than callers.
 
     Writes that arrive during a transaction share the next one; a single one does not wait.

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from detectors.ledger import statements
 from detectors.ledger.protocol import (
@@ -43,9 +43,6 @@ from outrider.config.ledger import LedgerSection
 from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
 from outrider.protocol.wire import Order
 from outrider.system.clock import next_multiple
-
-T = TypeVar("T")
-
 
 #: Longest wait for another process's transaction, seconds; ours take milliseconds.
 BUSY_SECONDS = 5.0
@@ -367,7 +364,7 @@ class SqliteLedger:
         self._data_version = version
         self._changed.set()
 
-    async def _read_at_once(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def _read_at_once[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         if self._loop_database is not None:
             # The thread waits for a file that is locked, and reports other errors.
             with contextlib.suppress(sqlite3.Error):
@@ -396,10 +393,10 @@ class SqliteLedger:
         except (sqlite3.Error, OSError) as error:
             raise LedgerError(f"{self._path}: cannot be opened as a ledger: {error}") from None
 
-    async def _run(self, function: Callable[[], T]) -> T:
+    async def _run[T](self, function: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._pool, function)
 
-    async def _read(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def _read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         def work() -> T:
             try:
                 return function(self._connection(self._database))
@@ -408,7 +405,7 @@ class SqliteLedger:
 
         return await self._run(work)
 
-    async def _write(
+    async def _write[T](
         self,
         function: Callable[[sqlite3.Connection], T],
         synchronous: Literal["FULL", "NORMAL"],

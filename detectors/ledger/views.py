@@ -6,7 +6,7 @@ Fields that are missing or malformed have their default.
 
 from collections.abc import Iterable, Mapping
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -260,7 +260,7 @@ class TrainingTotals(msgspec.Struct, frozen=True, kw_only=True):
     gpus_idle: int = 0
 
     @staticmethod
-    def of(jobs: Iterable[JobStatus]) -> "TrainingTotals":
+    def of(jobs: Iterable[JobStatus]) -> TrainingTotals:
         """Count jobs. One that has failed is idle while it waits to be started again."""
         running, idle, unknown = [], [], 0
         for job in jobs:
@@ -718,10 +718,7 @@ def read_leader_state(council: bytes | None) -> CouncilView:
         return CouncilView()
 
 
-V = TypeVar("V", bound=msgspec.Struct)
-
-
-def read_view(kind: type[V], stored: Mapping[str, Any] | msgspec.Raw) -> V:
+def read_view[V: msgspec.Struct](kind: type[V], stored: Mapping[str, Any] | msgspec.Raw) -> V:
     """Return a JSON object, decoded or not, as a view."""
     if isinstance(stored, msgspec.Raw):
         try:
@@ -734,6 +731,6 @@ def read_view(kind: type[V], stored: Mapping[str, Any] | msgspec.Raw) -> V:
         return msgspec.convert(valid_part(kind, stored), kind)
 
 
-def read_views(kind: type[V], stored: Iterable[Mapping[str, Any]]) -> list[V]:
+def read_views[V: msgspec.Struct](kind: type[V], stored: Iterable[Mapping[str, Any]]) -> list[V]:
     """Return a list of JSON objects as views."""
     return [read_view(kind, record) for record in stored]

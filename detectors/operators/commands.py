@@ -313,7 +313,7 @@ def _present_status(config: Path | None) -> Any:
     return found
 
 
-def _missing_services(site: "StatusView") -> list[str]:
+def _missing_services(site: StatusView) -> list[str]:
     missing = [] if site.leader else ["no witness leads"]
     missing += [f"witness {name} is down" for name, seen in site.witnesses.items() if not seen.up]
     return missing if site.deliverer else [*missing, "the deliverer is down"]

@@ -521,7 +521,7 @@ def _is_listening(member: Member) -> bool:
     except urllib.error.HTTPError as error:
         error.close()
         return False
-    except (OSError, http.client.HTTPException, InputError):
+    except OSError, http.client.HTTPException, InputError:
         return False
     return True
 

@@ -4,13 +4,11 @@ Source: Prometheus, `docs/querying/api.md`.
 """
 
 import math
-from typing import Generic, TypeVar
 
 import msgspec
 
 from outrider.parsers.scrapes.exposition import known_value
 
-T = TypeVar("T")
 #: Unix time, and the value; None: the exporter has no value.
 Point = tuple[float, float | None]
 
@@ -35,7 +33,7 @@ class QueryResult(msgspec.Struct):
     result: list[ResultSeries] | None = None
 
 
-class QueryResponse(msgspec.Struct, Generic[T]):
+class QueryResponse[T](msgspec.Struct):
     """The envelope of every answer. `warnings`: the data may be incomplete."""
 
     status: str

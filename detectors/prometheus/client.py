@@ -11,7 +11,7 @@ import ssl
 from base64 import b64encode
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 from urllib.parse import unquote, urlencode, urlsplit
 
 import aiohttp
@@ -22,8 +22,6 @@ from outrider import __version__
 from outrider.config.prometheus import PrometheusSection
 from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import UNREADABLE
-
-T = TypeVar("T")
 
 #: Decoded, an answer takes about ten times its size.
 ANSWER_BYTES_MAX: Final = 24 << 20
@@ -112,7 +110,7 @@ class Store:
         data = await self._ask(path, parameters | limit, QueryResponse[QueryResult])
         return (data.result or []) if data is not None else []
 
-    async def _ask(
+    async def _ask[T](
         self, path: str, parameters: Mapping[str, str], form: type[QueryResponse[T]]
     ) -> T | None:
         for pause in self.pauses_seconds:
@@ -124,7 +122,7 @@ class Store:
                 await asyncio.sleep(max(pause, error.pause_seconds))
         return await self._ask_once(path, parameters, form)
 
-    async def _ask_once(
+    async def _ask_once[T](
         self, path: str, parameters: Mapping[str, str], form: type[QueryResponse[T]]
     ) -> T | None:
         self.requests += 1

@@ -82,12 +82,12 @@ class ScrapeTarget(NamedTuple):
     labels: tuple[tuple[str, str], ...]
 
     @staticmethod
-    def of(labels: Mapping[str, str], node_label: str = "") -> "ScrapeTarget":
+    def of(labels: Mapping[str, str], node_label: str = "") -> ScrapeTarget:
         """Return the target of a series. `node_label`: a further label that names its node."""
         own = (pair for pair in labels.items() if pair[1] and _is_of_target(pair[0], node_label))
         return ScrapeTarget(tuple(sorted(own)))
 
-    def folded(self) -> "ScrapeTarget":
+    def folded(self) -> ScrapeTarget:
         """Return the target in lower case."""
         return ScrapeTarget(
             tuple(sorted((name.lower(), value.lower()) for name, value in self.labels))
@@ -143,7 +143,7 @@ class StoreLabels:
     spellings: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     @staticmethod
-    def of(site: Iterable[str], node_label: str, names: Iterable[str]) -> "StoreLabels":
+    def of(site: Iterable[str], node_label: str, names: Iterable[str]) -> StoreLabels:
         """Return the labels of a store that lists these label names."""
         spellings: dict[str, tuple[str, ...]] = {}
         for name in filter(_LABEL_NAME.fullmatch, names):

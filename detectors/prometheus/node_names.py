@@ -68,12 +68,12 @@ class _Source:
         found = ((label, self.target.get(label)) for label in NODE_LABELS)
         return ((label, value) for label, value in found if is_numeric(value))
 
-    def is_in_cluster_of(self, other: "_Source") -> bool:
+    def is_in_cluster_of(self, other: _Source) -> bool:
         """Return whether no label puts both into different clusters."""
         own, others = self.target.cluster, other.target.cluster
         return own <= others or others <= own
 
-    def is_other_machine(self, other: "_Source") -> bool:
+    def is_other_machine(self, other: _Source) -> bool:
         """Return whether both ran at the same time in one cluster, on different hardware."""
         if len(self.probes & other.probes) < CONCURRENT_PROBES or not self.is_in_cluster_of(other):
             return False
@@ -180,7 +180,7 @@ class NodeNames:
             if (own := sorted(names & nodes))
         ]
 
-    def _resolved(self) -> "_Resolution":
+    def _resolved(self) -> _Resolution:
         if self._resolution is None:
             self._resolution = _Resolution(self._sources, self.fleet, self.node_label)
         return self._resolution

@@ -168,7 +168,7 @@ class EngineRunner:
         """Count and log any error but the ledger's, so that no record can end the witness."""
         try:
             yield
-        except (LedgerError, LedgerReplacedError):
+        except LedgerError, LedgerReplacedError:
             raise
         except Exception:
             self.errors += 1

@@ -141,7 +141,7 @@ class OrderBoard:
         _wake(self._ending.pop(until))
 
 
-def _wake(waiters: Iterable["asyncio.Future[None]"]) -> None:
+def _wake(waiters: Iterable[asyncio.Future[None]]) -> None:
     for waiter in waiters:
         if not waiter.done():
             waiter.set_result(None)

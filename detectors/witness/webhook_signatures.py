@@ -26,7 +26,7 @@ def read_secrets(paths: Sequence[str]) -> tuple[str, ...]:
         except OSError as error:
             message = f"webhook secret cannot be read: {error.strerror}"
             raise InputError(message, file=path) from None
-        except (ValueError, RuntimeError, UnicodeDecodeError):
+        except ValueError, RuntimeError, UnicodeDecodeError:
             raise InputError("holds no base64 webhook secret", file=path) from None
         secrets.append(secret)
     return tuple(secrets)

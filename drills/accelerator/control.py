@@ -29,7 +29,7 @@ class Hold:
         with RUNTIME.engine.changing():
             self._is_released = True
 
-    def __enter__(self) -> "Hold":
+    def __enter__(self) -> Hold:
         return self
 
     def __exit__(self, *exception: object) -> None:

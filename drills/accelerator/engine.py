@@ -21,7 +21,7 @@ from drills.accelerator.errors import ErrorCode, device_error
 class QueuePosition(NamedTuple):
     """The first `position` commands of a queue."""
 
-    queue: "CommandQueue"
+    queue: CommandQueue
     position: int
 
     def has_passed(self) -> bool:

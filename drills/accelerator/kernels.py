@@ -31,7 +31,7 @@ class _Layout(NamedTuple):
     dtype: Any
 
     @classmethod
-    def of(cls, tensor: Any) -> "_Layout":
+    def of(cls, tensor: Any) -> _Layout:
         return cls(tuple(tensor.shape), tensor.stride(), tensor.dtype)
 
     def allocate(self, device: int) -> Any:

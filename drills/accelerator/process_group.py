@@ -124,7 +124,7 @@ class SimulatedGroup(dist.ProcessGroup):  # type: ignore[misc]
     def setGroupDesc(self, description: str) -> None:
         self._description = description
 
-    def _get_backend(self, device: Any) -> "SimulatedGroup":
+    def _get_backend(self, device: Any) -> SimulatedGroup:
         if device.type != DEVICE_TYPE:
             raise RuntimeError(f"No backend type associated with device type {device.type}")
         return self

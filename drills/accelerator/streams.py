@@ -45,7 +45,7 @@ class Stream(torch._C.Stream):  # type: ignore[misc]
         """Leave the stream as `__new__` has made it."""
 
     @classmethod
-    def of(cls, queue: CommandQueue) -> "Stream":
+    def of(cls, queue: CommandQueue) -> Stream:
         """Return the stream of a queue."""
         stream: Stream = torch._C.Stream.__new__(
             cls, stream_id=queue.number, device_index=queue.device, device_type=_TYPE_NUMBER
@@ -60,13 +60,13 @@ class Stream(torch._C.Stream):  # type: ignore[misc]
     def synchronize(self) -> None:
         RUNTIME.synchronize("synchronize", self.queue.end())
 
-    def wait_event(self, event: "Event") -> None:
+    def wait_event(self, event: Event) -> None:
         event.wait(self)
 
-    def wait_stream(self, stream: "Stream") -> None:
+    def wait_stream(self, stream: Stream) -> None:
         RUNTIME.follow(self.queue, stream.queue)
 
-    def record_event(self, event: "Event | None" = None) -> "Event":
+    def record_event(self, event: Event | None = None) -> Event:
         event = event or Event()
         event.record(self)
         return event
@@ -74,7 +74,7 @@ class Stream(torch._C.Stream):  # type: ignore[misc]
     def is_capturing(self) -> bool:
         return RUNTIME.capture_of(self.queue) is not None
 
-    def __enter__(self) -> "Stream":
+    def __enter__(self) -> Stream:
         self._before.append((RUNTIME.thread.device, RUNTIME.current_queue(self.queue.device)))
         set_stream(self)
         return self
@@ -150,7 +150,7 @@ class Event:
         if (event := self._recorded()) is not None:
             RUNTIME.synchronize("synchronize", event)
 
-    def elapsed_time(self, end: "Event") -> float:
+    def elapsed_time(self, end: Event) -> float:
         """Return the milliseconds between the moments at which the device passed two events."""
         if not all(event._has_timing and event._event for event in (self, end)):
             raise ValueError("both events must have enable_timing=True and be recorded")

@@ -28,7 +28,7 @@ class ErrorHandling(enum.IntEnum):
     END = 3
 
     @classmethod
-    def of(cls, env: Mapping[str, str]) -> "ErrorHandling":
+    def of(cls, env: Mapping[str, str]) -> ErrorHandling:
         return cls(int(env.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", cls.END)))
 
 

@@ -27,7 +27,7 @@ class LedgerContents:
     vacant: list[str]
 
     @staticmethod
-    async def read(ledger: Ledger) -> "LedgerContents":
+    async def read(ledger: Ledger) -> LedgerContents:
         """Read a ledger. Raises LedgerError."""
         return LedgerContents(
             await ledger.list_rows(limit=ROWS_MAX),

@@ -14,7 +14,7 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 import msgspec
 import structlog
@@ -57,7 +57,6 @@ __all__ = [
     "VirtualSite",
 ]
 
-T = TypeVar("T")
 #: Longest way of a request or an answer, seconds.
 TRANSIT_SECONDS: Final = 0.01
 ORDER_WAIT_SECONDS: Final = 60.0
@@ -139,7 +138,7 @@ class VirtualSite:
                 await witness.run(lambda: self._witnesses.update({name: witness}))
             else:
                 await self._deliver(name, ledger, receiver)
-        except* (LedgerError, LedgerReplacedError):
+        except* LedgerError, LedgerReplacedError:
             pass
         except* Exception:
             self.errors.append(f"{name}: {traceback.format_exc()}")
@@ -249,7 +248,7 @@ class _VirtualLedger(SqliteLedger):
     def _is_replaced(self) -> bool:
         return self._shared is not self._site.databases[-1]
 
-    async def _read(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def _read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         failing = self._site.failures.get
         if self._process.killed or failing(self._cut) or failing((FailureKind.LEDGER_DOWN, "")):
             raise LedgerError("the ledger cannot be reached")
@@ -258,7 +257,7 @@ class _VirtualLedger(SqliteLedger):
         except sqlite3.OperationalError as error:
             raise LedgerError(str(error)) from None
 
-    async def _write(
+    async def _write[T](
         self, function: Callable[[sqlite3.Connection], T], synchronous: str, *, lease: bool = False
     ) -> T:
         site = self._site

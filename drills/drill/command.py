@@ -262,7 +262,7 @@ def drill(
         results, checked, about = asyncio.run(
             _run_drill(chosen, repeat, seed, job, world, strict, network, folder, as_json)
         )
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         click.echo("outrider: interrupted; everything that was started has ended", err=True)
         return 130
     report_path = write_report(folder, results, about)
@@ -310,7 +310,7 @@ def _run_campaign(settings: CampaignSettings, network: str, as_json: bool) -> in
 
     try:
         report = asyncio.run(run())
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         click.echo("outrider: interrupted; --resume continues this campaign", err=True)
         return 130
     except DrillError as error:

@@ -112,7 +112,7 @@ class DrillResult:
         """The fault's name in `drills.faults`; `fault` is its short one."""
         return SHORT_NAMES.get(self.fault, self.fault)
 
-    def merge(self, other: "DrillResult") -> None:
+    def merge(self, other: DrillResult) -> None:
         """Add another run of the same fault; both must have passed."""
         self.description = f"{self.description} Second run: {other.description}"
         self.ok = self.ok and other.ok

@@ -6,7 +6,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from drills.harness.processes import send_signal
 from drills.harness.training.campaign_cluster import CampaignCluster
@@ -66,10 +66,9 @@ class FaultKind:
 
 #: In the order of imports; `drills.faults.KINDS` has a fixed one.
 DECLARED: Final[list[FaultKind]] = []
-_Inject = TypeVar("_Inject", bound=Injection)
 
 
-def kind(
+def kind[Inject: Injection](
     group: Group,
     text: str,
     *,
@@ -85,10 +84,10 @@ def kind(
     lost_steps_max: int | None = 1,
     by_transport_error: bool = False,
     needs: str = "",
-) -> Callable[[_Inject], _Inject]:
+) -> Callable[[Inject], Inject]:
     """Declare a function as a kind, under its name with dashes."""
 
-    def add(inject: _Inject) -> _Inject:
+    def add(inject: Inject) -> Inject:
         name = inject.__name__.replace("_", "-")
         declared = FaultKind(
             name=name,

@@ -24,13 +24,13 @@ def _run(*command: str) -> None:
     subprocess.run(command, check=True, capture_output=True, text=True, timeout=60)
 
 
-def mount_disk(folder: Path, image: Path) -> "Disk | None":
+def mount_disk(folder: Path, image: Path) -> Disk | None:
     """Mount a file system at `folder`; return None where that is not possible."""
     folder.mkdir(parents=True, exist_ok=True)
     disk = Disk(folder, image)
     try:
         disk.mount()
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return disk
 

@@ -100,7 +100,7 @@ def _handler(exporter: FakeDcgmExporter) -> type[http.server.BaseHTTPRequestHand
         def finish(self) -> None:
             try:
                 super().finish()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self.connection.shutdown(socket.SHUT_RDWR)
 
         def log_message(self, format: str, *args: Any) -> None:

@@ -227,7 +227,7 @@ class Relay(asyncio.DatagramProtocol):
     @classmethod
     async def open(
         cls, listen: tuple[str, int], target: tuple[str, int], rng: random.Random
-    ) -> "Relay":
+    ) -> Relay:
         """Listen on `listen`; raises OSError if the port is in use."""
         _, relay = await asyncio.get_running_loop().create_datagram_endpoint(
             lambda: cls(target, rng), local_addr=listen

@@ -11,11 +11,9 @@ import time
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from outrider.system.linux import die_with_parent
-
-_Found = TypeVar("_Found")
 
 #: How long a process may take to end after SIGTERM before SIGKILL, seconds.
 END_SECONDS = 5.0
@@ -102,12 +100,12 @@ async def until(
         await asyncio.sleep(0.05)
 
 
-def wait_until(
-    ready: Callable[[], _Found | None],
+def wait_until[Found](
+    ready: Callable[[], Found | None],
     complaint: str,
     seconds: float = UP_SECONDS,
     pause_seconds: float = 0.05,
-) -> _Found:
+) -> Found:
     """Block until `ready` returns a true value, and return it. Raises as `until` does."""
     deadline = time.monotonic() + seconds
     while not (found := ready()):
@@ -190,13 +188,13 @@ class ChildProcesses:
         """End all children at once."""
         self.end(*reversed(self._children), number=number, seconds=END_SECONDS)
 
-    def until(
+    def until[Found](
         self,
-        ready: Callable[[], _Found | None],
+        ready: Callable[[], Found | None],
         complaint: str = "the condition was not met",
         seconds: float = 180.0,
         pause_seconds: float = 0.05,
-    ) -> _Found:
+    ) -> Found:
         """Do what `wait_until` does; its error has the end of each log as a note."""
         try:
             return wait_until(ready, complaint, seconds, pause_seconds)

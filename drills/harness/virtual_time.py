@@ -11,10 +11,8 @@ import itertools
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest import mock
-
-T = TypeVar("T")
 
 #: Monotonic time at the start, and what the wall clock is ahead of it (February 2026), seconds.
 START_SECONDS: Final = 1000.0
@@ -22,7 +20,7 @@ WALL_SECONDS: Final = 1_770_000_000.0
 #: How long work in a thread takes, seconds.
 THREAD_SECONDS: Final = 0.002
 
-_PROCESS: contextvars.ContextVar["VirtualProcess"] = contextvars.ContextVar("process")
+_PROCESS: contextvars.ContextVar[VirtualProcess] = contextvars.ContextVar("process")
 
 
 class _Call:
@@ -52,7 +50,7 @@ class VirtualProcess:
         killed: its tasks still unwind; they must not reach a disk or the network any more.
     """
 
-    def __init__(self, loop: "VirtualLoop") -> None:
+    def __init__(self, loop: VirtualLoop) -> None:
         self.stopped = False
         self.killed = False
         self.held: list[_Call] = []
@@ -61,7 +59,7 @@ class VirtualProcess:
         self._context = contextvars.Context()
         self._context.run(_PROCESS.set, self)
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in this process."""
         task = asyncio.Task(work, loop=self._loop, context=self._context)
         self._tasks[task] = None
@@ -118,7 +116,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
         return self.create_task(work())
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine to its end, once. Until then the module `time` shows virtual time."""
         task = self.create_task(work)
         asyncio._set_running_loop(self)

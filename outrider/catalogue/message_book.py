@@ -159,7 +159,7 @@ class KnownMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         """Whether it reports an error of a device's memory, or a lost one: no program causes it."""
         return self.fault in ("gpu.ecc_contained", "gpu.ecc_uncontained", "gpu.fallen_off_bus")
 
-    def outweighs(self, earlier: "KnownMessage", line: str) -> bool:
+    def outweighs(self, earlier: KnownMessage, line: str) -> bool:
         """Return whether its line counts in place of an earlier exception of the rank's program."""
         # A write to a terminal that was closed fails with EIO too, but names no file.
         is_of_terminal = "Input/output error" in line and "Input/output error: " not in line

@@ -46,7 +46,7 @@ class CheckStep(NamedTuple):
 
 #: An outcome for each piece of a node's work. A node that did not answer is missing.
 Answers = Mapping[str, Sequence[WorkOutcome]]
-_Steps = Generator[CheckStep, Answers, None]
+_Steps = Generator[CheckStep, Answers]
 
 
 class Procedure:

@@ -45,7 +45,7 @@ async def run_check(
 
 
 async def _coordinate(
-    coordinator: CheckCoordinator, own: "asyncio.Task[CheckEnd]", node: str
+    coordinator: CheckCoordinator, own: asyncio.Task[CheckEnd], node: str
 ) -> CheckVerdict:
     try:
         verdict = await coordinator.conduct()

@@ -43,7 +43,7 @@ class FileWrite:
         kind = self.event.kind
         return kind == "background write" or (kind == "changed" and self.has_tensors)
 
-    def is_like(self, other: "FileWrite") -> bool:
+    def is_like(self, other: FileWrite) -> bool:
         """Return whether both have the same path, or two of: code, form of the path, and size."""
         has_site = self.event.site == other.event.site != 0
         has_site |= self.follows_signal and self.has_tensors

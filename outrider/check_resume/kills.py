@@ -41,7 +41,7 @@ class Kill(NamedTuple):
     moment: Moment = "next step"
     in_step: int | None = None
     in_file: CheckpointFile | None = None
-    then: "Kill | None" = None
+    then: Kill | None = None
     by_signal: bool = False
     is_tentative: bool = False
     is_late: bool = False

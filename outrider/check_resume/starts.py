@@ -116,7 +116,7 @@ def run_start(
 
 
 def _follow(
-    process: "subprocess.Popen[bytes]",
+    process: subprocess.Popen[bytes],
     folder: Path,
     plan: Plan,
     reader: TraceReader,
@@ -180,7 +180,7 @@ def _stop_of(trace: Sequence[TraceEvent]) -> TraceEvent | None:
     return next((event for event in trace if event.kind in ("stopped", "unsaved")), None)
 
 
-def _kill_job(process: "subprocess.Popen[bytes]", folder: Path) -> None:
+def _kill_job(process: subprocess.Popen[bytes], folder: Path) -> None:
     """Kill the command and all that it has started, also in sessions of their own.
 
     All are stopped first: a launcher or a rank that saw another one die would react to it.
@@ -196,7 +196,7 @@ def _kill_job(process: "subprocess.Popen[bytes]", folder: Path) -> None:
         time.sleep(_POLL_SECONDS)  # the next start needs their ports and their devices' memory
 
 
-def _job_processes(process: "subprocess.Popen[bytes]", folder: Path) -> set[int]:
+def _job_processes(process: subprocess.Popen[bytes], folder: Path) -> set[int]:
     """Return the live processes that have inherited this start's variable, and their children."""
     marker = os.fsencode(f"{resume_trace.VARIABLE}={folder}")
     found = {process.pid} if process.returncode is None else set()

@@ -85,7 +85,7 @@ class CommandStart(NamedTuple):
                 break
         return found
 
-    def shifted(self, steps: int) -> "CommandStart":
+    def shifted(self, steps: int) -> CommandStart:
         """Return this start with its steps numbered so much higher."""
         traces = {
             rank: [event._replace(step=event.step + steps) for event in trace]

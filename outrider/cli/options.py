@@ -71,7 +71,7 @@ def user_name() -> str:
     """Return the user's name; in a container there may be only a number."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return f"uid {os.getuid()}"
 
 

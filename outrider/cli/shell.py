@@ -138,7 +138,7 @@ HIDDEN: Final = frozenset(
 OTHER: Final = "Other"
 
 
-def find_entry_points() -> "dict[str, EntryPoint]":
+def find_entry_points() -> dict[str, EntryPoint]:
     """Return all registered commands by name."""
     from importlib.metadata import entry_points
 

@@ -7,7 +7,7 @@ import typing
 from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -16,7 +16,6 @@ from outrider.protocol.wire import JsonObject
 from outrider.unknown_keys import hint
 from outrider.user_text import TOO_DEEP, is_too_deep, read_text
 
-S = TypeVar("S", bound=msgspec.Struct)
 #: Position of a value: names of keys, and indexes in a list of tables.
 KeyPath = tuple[str | int, ...]
 #: Keys whose values are never shown.
@@ -93,7 +92,9 @@ def load_sections(
     return loaded
 
 
-def load_struct(table: Any, struct: type[S], file: str, text: str = "", path: KeyPath = ()) -> S:
+def load_struct[S: msgspec.Struct](
+    table: Any, struct: type[S], file: str, text: str = "", path: KeyPath = ()
+) -> S:
     """Convert a table to a struct.
 
     Args:

@@ -296,7 +296,7 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
         own = self.jobs[job].verdict_by_replay if job in self.jobs else None
         return self.verdict_by_replay if own is None else own
 
-    def combined(self, site_mode: Mode, detection: DetectionSection) -> "PolicySection":
+    def combined(self, site_mode: Mode, detection: DetectionSection) -> PolicySection:
         """Return this policy with the site's mode, if it has none, and the keys of `[detection]`.
 
         Raises:
@@ -312,7 +312,7 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
             changed[name] = there
         return msgspec.structs.replace(self, mode=self.mode or site_mode, **changed)
 
-    def with_limits(self, limits: ReadingLimits) -> "PolicySection":
+    def with_limits(self, limits: ReadingLimits) -> PolicySection:
         """Return this policy with other limits for readings and metrics, and the same time-outs."""
         changed = {name: getattr(limits, name) for name in ReadingLimits.__struct_fields__}
         return msgspec.structs.replace(self, **changed)

@@ -3,7 +3,7 @@
 import importlib
 import pkgutil
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
@@ -17,8 +17,6 @@ from outrider.config.site_format import FORMAT, with_implied_format
 from outrider.formats import refusal
 from outrider.signals import JobOwner
 from outrider.timeout_order import SiteTimeouts
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 
 class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -49,7 +47,7 @@ class Config:
         self.sections = sections
         self.path = path
 
-    def get(self, kind: type[S]) -> S:
+    def get[S: msgspec.Struct](self, kind: type[S]) -> S:
         """Return the section of type `kind`."""
         for section in self.sections.values():
             if type(section) is kind:  # [policy] has the keys of [detection], too

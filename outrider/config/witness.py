@@ -72,8 +72,8 @@ class Member(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return f"{'https' if self.tls_cert else 'http'}://{host}:{self.http_port}"
 
     def trust(
-        self, log: "EventLog | None" = None, *, as_node: bool = False
-    ) -> "ReloadingContext | None":
+        self, log: EventLog | None = None, *, as_node: bool = False
+    ) -> ReloadingContext | None:
         """Return the TLS context of its clients; None if it does not use TLS.
 
         Args:

@@ -134,7 +134,7 @@ class _Owner:
         if (
             last is None
             or len(values) != len(last[0])
-            or any(map(operator.is_not, values, last[0]))
+            or any(map(operator.is_not, values, last[0], strict=False))
         ):
             last = self._last = (values, move_data_to_device(state, "cpu"))
         return last[1]

@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import outrider
 from outrider.integrations.hooks import LoopSteps, call_after
@@ -10,13 +10,10 @@ from outrider.integrations.megatron_pretrain import PretrainHooks
 from outrider.sdk.log import warn_once
 from outrider.sdk.run import Run
 
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 
-
-def attach_pretrain(
-    pretrain: Callable[_Arguments, _Result], **options: Any
-) -> Callable[_Arguments, _Result]:
+def attach_pretrain[**Arguments, Result](
+    pretrain: Callable[Arguments, Result], **options: Any
+) -> Callable[Arguments, Result]:
     """Return Megatron's `pretrain` with Outrider attached; it continues from the newer state.
 
         pretrain = attach_pretrain(pretrain, save_every_steps=500)
@@ -32,7 +29,7 @@ def attach_pretrain(
         return pretrain
 
     @functools.wraps(pretrain)
-    def attached(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+    def attached(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         with PretrainHooks(options, has_own_batches=bool(kwargs.get("next_train_iterator"))):
             return pretrain(*args, **kwargs)
 

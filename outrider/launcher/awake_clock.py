@@ -3,12 +3,10 @@
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 #: A longer time between two readings means that the process did not run, seconds.
 GAP_SECONDS: Final = 2.0
-
-_Result = TypeVar("_Result")
 
 
 class AwakeClock:
@@ -34,7 +32,7 @@ class AwakeClock:
         """Return the length of the last `seconds` together with a suspension that ended in them."""
         return seconds + self._last_gap_seconds if self.has_resumed_within(seconds) else seconds
 
-    async def wait_for(self, work: Awaitable[_Result], seconds: float) -> _Result:
+    async def wait_for[Result](self, work: Awaitable[Result], seconds: float) -> Result:
         """Do what `asyncio.wait_for` does, by this clock."""
         task = asyncio.ensure_future(work)
         deadline = self.now() + seconds

@@ -207,7 +207,7 @@ def _only_removes(source: str, line: int) -> bool:
     try:
         with open(source, "rb") as file:
             tree = ast.parse(file.read())
-    except (OSError, SyntaxError, ValueError, RecursionError):
+    except OSError, SyntaxError, ValueError, RecursionError:
         return False
     for node in ast.walk(tree):
         if isinstance(node, ast.If | ast.For) and node.lineno <= line <= (node.end_lineno or 0):
@@ -232,5 +232,5 @@ def _absolute(target: Any) -> str:
     """Return the path that an argument names; empty: it is a descriptor or a buffer."""
     try:
         return os.path.abspath(os.fsdecode(target))
-    except (TypeError, ValueError, OSError):
+    except TypeError, ValueError, OSError:
         return ""

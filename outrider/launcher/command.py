@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from secrets import randbelow
-from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
 
 import click
 
@@ -72,7 +72,6 @@ TORCH: Final = (
 #: Short forms that torchrun accepts, and that scripts use.
 ABBREVIATIONS: Final = {"nproc": "nproc-per-node", "nnode": "nnodes"}
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 #: How long witnesses and agent may take to start, seconds.
 START_SECONDS: Final = 60.0
@@ -163,14 +162,16 @@ def _console(log: Path) -> str:
     return next((line.removeprefix("console: ") for line in lines if "console: " in line), "")
 
 
-def _option(*names: str, **settings: Any) -> Callable[[_Function], _Function]:
+def _option[Function: Callable[..., Any]](
+    *names: str, **settings: Any
+) -> Callable[[Function], Function]:
     """Return an option that can also be set by torchrun's variable, such as `PET_NNODES`."""
     long = next(name for name in names if name.startswith("--"))
     variable = f"PET_{long[2:].replace('-', '_').upper()}"
     return click.option(*names, **{"envvar": variable} | settings)
 
 
-def _built_in_options(function: _Function) -> _Function:
+def _built_in_options[Function: Callable[..., Any]](function: Function) -> Function:
     def check(_context: click.Context, option: click.Parameter, text: str | None) -> None:
         if text and text not in BUILT_IN[option.opts[0]]:
             _decline(f"{option.opts[0]} {text} is not supported")
@@ -380,7 +381,7 @@ def run(**given: Any) -> int:
         return _run(replace(options, plan=plan, agent=agent, watched_config=config))
 
 
-def _run(options: "LaunchOptions") -> int:
+def _run(options: LaunchOptions) -> int:
     from outrider.launcher.coordinator_link import LauncherError
     from outrider.launcher.node import Launcher
 
@@ -393,7 +394,7 @@ def _run(options: "LaunchOptions") -> int:
         raise InputError(str(error)) from None
 
 
-def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOptions":
+def make_options(given: Arguments, environment: dict[str, str]) -> LaunchOptions:
     """Return the launcher's options, from those of the command line and the scheduler's.
 
     Raises:

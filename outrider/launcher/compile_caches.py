@@ -39,7 +39,7 @@ def default_folders() -> dict[str, str]:
     """
     try:
         user = re.sub(r'[\\/:*?"<>|]', "_", getpass.getuser())
-    except (KeyError, OSError):
+    except KeyError, OSError:
         user = f"uid_{os.getuid()}"
     inductor = os.path.join(tempfile.gettempdir(), f"torchinductor_{user}")
     triton = os.path.join(os.environ.get("TRITON_HOME", os.path.expanduser("~")), ".triton/cache")
@@ -134,5 +134,5 @@ def _is_own_group(number: int) -> bool:
     try:
         group = grp.getgrgid(number)
         return group.gr_name == getpass.getuser() and set(group.gr_mem) <= {group.gr_name}
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return False

@@ -227,7 +227,7 @@ class Coordinator:
     @classmethod
     def take_over(
         cls, plan: JobPlan, node: str, layout: Layout, now: float, *, after_silence: bool = False
-    ) -> "Coordinator":
+    ) -> Coordinator:
         """Continue the coordination of a launcher that is gone or silent, from its last layout."""
         if layout.attempt:  # this launcher may have joined with the number of the next start
             first_attempt = first_attempt_in(start_of_attempt(layout.attempt))

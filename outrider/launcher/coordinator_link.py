@@ -19,7 +19,7 @@ import math
 import resource
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -100,7 +100,6 @@ LAST_SECONDS: Final = 1.0
 ANSWER_SECONDS: Final = 1.0
 
 Address = tuple[str, int]
-_Result = TypeVar("_Result")
 
 
 class _Entry(msgspec.Struct, frozen=True):
@@ -146,7 +145,7 @@ class SuccessorFile:
             return None
         return entry.coordinator
 
-    async def _in_thread(self, work: Callable[[], _Result]) -> _Result | None:
+    async def _in_thread[Result](self, work: Callable[[], Result]) -> Result | None:
         """Return a result, or None. A mount that hangs holds one thread, and not the exit."""
         if self._work is None or self._work.done():
             self._work = result = in_thread(work)
@@ -235,7 +234,7 @@ class CoordinatorLink:
         self,
         options: LaunchOptions,
         say: Callable[[str], None],
-        spawn: Callable[[Awaitable[object]], "asyncio.Task[None]"],
+        spawn: Callable[[Awaitable[object]], asyncio.Task[None]],
         on_message: Callable[[ToLauncher], None],
         introduce: Callable[[], None],
         make_ping: Callable[[], Ping],

@@ -90,5 +90,5 @@ def _torch_version() -> tuple[int, ...]:
     try:
         # The version is None if an interrupted installation has left an empty dist-info folder.
         return tuple(map(int, (metadata.version("torch") or "").split(".")[:2]))
-    except (metadata.PackageNotFoundError, ValueError):
+    except metadata.PackageNotFoundError, ValueError:
         return ()

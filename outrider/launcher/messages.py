@@ -158,7 +158,7 @@ class RestartOrder(_Message, tag="restart", frozen=True, kw_only=True):
     discard_copies: bool = False
     placement: Placement | None = None
 
-    def with_time_to_save(self) -> "RestartOrder":
+    def with_time_to_save(self) -> RestartOrder:
         """Return the order for ranks that could not take the snapshot which came before it."""
         placement = msgspec.structs.replace(self.placement or Placement(), graceful=True)
         return msgspec.structs.replace(self, placement=placement)

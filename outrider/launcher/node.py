@@ -218,13 +218,13 @@ class Launcher:
                     loop.remove_signal_handler(number)
                     signal.signal(number, signal.SIG_IGN)
 
-    def _spawn(self, work: Any) -> "asyncio.Task[None]":
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
         task: asyncio.Task[None] = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_end)
         return task
 
-    def _on_task_end(self, task: "asyncio.Task[Any]") -> None:
+    def _on_task_end(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) and not self._exit_code.done():
             self._exit_code.set_exception(error)
@@ -522,7 +522,7 @@ class Launcher:
             self._signal_ranks(signal.SIGKILL)
         self._check_ended()
 
-    def _end_ranks(self, number: int, grace_seconds: float) -> "asyncio.Task[None]":
+    def _end_ranks(self, number: int, grace_seconds: float) -> asyncio.Task[None]:
         """Ask the ranks to end, once in an attempt; return the task that waits and kills them."""
         if self._ending is None:
             self._signal_ranks(number)

@@ -202,7 +202,7 @@ def _tolerating_errors(sink: BinaryIO) -> Iterator[None]:
     except BrokenPipeError:
         with open(os.devnull, "wb") as nowhere:
             os.dup2(nowhere.fileno(), sink.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
 
 

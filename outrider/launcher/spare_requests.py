@@ -31,7 +31,7 @@ class _Request:
     lost: str
     withdrawn: asyncio.Event = field(default_factory=asyncio.Event)
     cancel: list[str] = field(default_factory=list)
-    task: "asyncio.Task[None] | None" = None
+    task: asyncio.Task[None] | None = None
 
 
 class SpareRequests:
@@ -49,7 +49,7 @@ class SpareRequests:
         command: Sequence[str],
         script: Callable[[str], str],
         say: Callable[[str], None],
-        spawn: Callable[[Awaitable[object]], "asyncio.Task[None]"],
+        spawn: Callable[[Awaitable[object]], asyncio.Task[None]],
     ) -> None:
         self._command = command
         self._script = script

@@ -233,7 +233,7 @@ class Receiver:
 
 
 async def _fetch_entry(
-    channel: AuthenticatedChannel, folder: int, files: dict[int, CacheFile], entry: "_NewEntry"
+    channel: AuthenticatedChannel, folder: int, files: dict[int, CacheFile], entry: _NewEntry
 ) -> bool:
     """Return whether all files have arrived. One that has changed is offered again later."""
     for number, file in files.items():

@@ -213,7 +213,7 @@ def _signal_group(leader: int, number: int) -> bool:
     """Signal a process group; return whether it exists."""
     try:
         os.killpg(leader, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -28,7 +28,7 @@ class SupervisorLink:
     def __init__(
         self,
         variables: Mapping[str, str],
-        spawn: Callable[[Awaitable[object]], "asyncio.Task[None]"],
+        spawn: Callable[[Awaitable[object]], asyncio.Task[None]],
         on_message: Callable[[object], None],
         on_lost: Callable[[], None],
     ) -> None:

@@ -4,14 +4,13 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-_Result = TypeVar("_Result")
 
 
-def in_thread(function: Callable[..., _Result], *arguments: object) -> asyncio.Future[_Result]:
+def in_thread[Result](
+    function: Callable[..., Result], *arguments: object
+) -> asyncio.Future[Result]:
     """Call a function in a thread that nothing joins."""
-    result: Future[_Result] = Future()
+    result: Future[Result] = Future()
     result.set_running_or_notify_cancel()
 
     def run() -> None:

@@ -138,7 +138,7 @@ def _read_report(text: str, path: Path) -> tuple[list[Event], float, float, floa
         )
     except RecursionError:
         raise InputError(TOO_DEEP, file=str(path)) from None
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise InputError(f"is {_FORMS}", file=str(path)) from None
 
 
@@ -152,7 +152,7 @@ def _read_table(text: str, path: Path) -> list[Event]:
         return [
             _event(dict(zip(heads, map(str.strip, row), strict=False))) for row in rows if any(row)
         ]
-    except (ValueError, KeyError, OverflowError, csv.Error):
+    except ValueError, KeyError, OverflowError, csv.Error:
         reason = (
             f"needs a node, a day (a number) or a time (ISO 8601), and one of {', '.join(EVENTS)}"
         )

@@ -207,7 +207,7 @@ class CopyArea:
         self.halves = 2
 
     @classmethod
-    def open(cls, file: SharedFile) -> "CopyArea":
+    def open(cls, file: SharedFile) -> CopyArea:
         """Map an existing area.
 
         Raises:
@@ -217,7 +217,7 @@ class CopyArea:
         return cls(map_file(file))
 
     @classmethod
-    def private(cls, copy_bytes: int) -> "CopyArea":
+    def private(cls, copy_bytes: int) -> CopyArea:
         """Create an area in this process's own memory, for a rank without an agent."""
         memory = mmap.mmap(-1, area_bytes(copy_bytes))
         _HEADER.pack_into(memory, 0, MAGIC, VERSION, 0, copy_bytes)

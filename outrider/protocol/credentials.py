@@ -69,7 +69,7 @@ class NodeCredential:
         return f"{quote(self.node, safe='')} {self.generation} {self.secret.hex()}"
 
     @staticmethod
-    def from_line(line: str) -> "NodeCredential":
+    def from_line(line: str) -> NodeCredential:
         """Read what `to_line` returned. Raises ValueError."""
         name, generation, secret = line.split()
         credential = NodeCredential(unquote(name), int(generation), bytes.fromhex(secret))

@@ -192,7 +192,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     placement: Placement | None = None
     broken: bool | None = None
 
-    def with_listed_ranks(self) -> "Order":
+    def with_listed_ranks(self) -> Order:
         """Return the order with `ranks` in place of `rank_ranges`."""
         if not self.rank_ranges:
             return self

@@ -213,7 +213,7 @@ class Redundancy:
         boundary = self._progress.boundary
         try:
             large = rank_description.describe_large(self._state, boundary.small)
-        except (SnapshotError, RuntimeError):  # of the script's own code; a copy reports it
+        except SnapshotError, RuntimeError:  # of the script's own code; a copy reports it
             return {}
         end: StepEndState = thaw(boundary.parts["end"]) if "end" in boundary.parts else {}
         described = {

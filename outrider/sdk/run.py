@@ -126,7 +126,7 @@ class Run:
     def _step_copier(self) -> StepCopier | None:
         return self._parts.redundancy.step_copier
 
-    def step(self) -> "Step":
+    def step(self) -> Step:
         """Return the context of one step: forward, backward, optimizer, scheduler, scaler."""
         return self._step
 
@@ -368,7 +368,7 @@ class Run:
         """Whether an exception has left a step or the run."""
         return self._progress.failure is not None
 
-    def __enter__(self) -> "Run":
+    def __enter__(self) -> Run:
         return self
 
     def __exit__(
@@ -441,7 +441,7 @@ class Step:
         """Report metrics of this step; see `Run.report`."""
         self._run.report(**metrics)
 
-    def __enter__(self) -> "Step":
+    def __enter__(self) -> Step:
         self._run._begin_step()
         self._run._steps.in_step = True
         return self

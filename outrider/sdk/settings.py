@@ -67,7 +67,7 @@ class RankIdentity:
             object.__setattr__(self, "root_refused", f"OUTRIDER_SNAPSHOTS {why}")
 
     @classmethod
-    def from_environment(cls, environment: Mapping[str, str] | None = None) -> "RankIdentity":
+    def from_environment(cls, environment: Mapping[str, str] | None = None) -> RankIdentity:
         """Read the `OUTRIDER_*` variables and those of launchers (`outrider.rank_environment`)."""
         table = dict(os.environ if environment is None else environment)
         resume_trace.isolate(table)
@@ -97,7 +97,7 @@ class RankIdentity:
         )
 
     @classmethod
-    def of(cls, environment: Mapping[str, str] | None = None) -> "RankIdentity":
+    def of(cls, environment: Mapping[str, str] | None = None) -> RankIdentity:
         """Do as `from_environment`. Deprecated."""
         warn_renamed("Place.of", "RankIdentity.from_environment")
         return cls.from_environment(environment)
@@ -110,7 +110,7 @@ class RankIdentity:
         first = self.slot - self.gpu
         return range(max(0, first), min(first + self.node_ranks, self.world))
 
-    def of_run(self, number: int) -> "RankIdentity":
+    def of_run(self, number: int) -> RankIdentity:
         """Return the identity of a later run in this process: it has a folder of its own."""
         if number == 1:
             return self

@@ -167,7 +167,7 @@ def _is_set(table: Any, path: KeyPath) -> bool:
     for part in path:
         try:
             table = table[part]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return False
     return True
 

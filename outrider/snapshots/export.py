@@ -243,7 +243,7 @@ def _fill(layout: ShardLayout, memory: mmap.mmap, snapshot: SnapshotSet) -> None
                 if local.numel() and (name, offset) not in written:
                     written.add((name, offset))
                     ends = map(sum, zip(offset, local.shape, strict=True))
-                    targets[name][tuple(map(slice, offset, ends))].copy_(local)
+                    targets[name][tuple(map(slice, offset, ends, strict=False))].copy_(local)
 
 
 def _weights_by_shard(

@@ -79,7 +79,7 @@ def read_fixed_size(job_folder: Path) -> FixedSize | None:
         if table["format"] != _FORMAT:
             raise ValueError(f"format {table['format']} is not supported (only {_FORMAT})")
         return FixedSize(int(table["world"]), str(table["reason"]))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, *DAMAGE_ERRORS) as error:
         raise SnapshotError(f"{path}: cannot be read: {error}") from None

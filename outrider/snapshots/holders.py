@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from outrider.snapshots import files, slot_table
 
@@ -26,8 +26,6 @@ LAST_HOLDERS: Final = "last-holders"
 #: Format 1 is one JSON object, in a file whose name ends with `.json`; 2 has no second partners,
 #: 3 lacks `reads_node_files`, and 4 `partner_slots`.
 _FORMAT: Final = 5
-
-_Key = TypeVar("_Key")
 
 
 class SnapshotSchedule(NamedTuple):
@@ -186,11 +184,11 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
             schedule=SnapshotSchedule(*head["schedule"]),
             reads_node_files=head.get("reads_node_files", False),
         )
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return Holders()
 
 
-def _without_none(pairs: Iterable[tuple[_Key, str | None]]) -> dict[_Key, str]:
+def _without_none[Key](pairs: Iterable[tuple[Key, str | None]]) -> dict[Key, str]:
     return {key: value for key, value in pairs if value is not None}
 
 

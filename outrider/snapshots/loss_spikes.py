@@ -50,7 +50,7 @@ def _recorded_losses(folder: Path) -> list[float]:
     for path in entries[-1:] + entries[:1]:
         try:
             losses = [float(loss) for loss in json.loads(node_files.read(path))["losses"]]
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             continue
         if any(losses) and all(map(math.isfinite, losses)):
             return losses

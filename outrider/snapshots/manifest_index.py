@@ -72,7 +72,7 @@ def read_index_with(open_file: Callable[[str], BinaryIO], slot: int) -> Manifest
             rows[owner] = table.row(owner)
             if (base := rows[owner][keys.index("shards")].get("base")) is not None:
                 rows[base] = table.row(base)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     manifest = table.head["manifest"]
     for column, key in enumerate(keys):

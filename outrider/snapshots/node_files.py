@@ -251,7 +251,7 @@ def _gather(
         for guest in node_peers.accept_guests(listener):
             try:
                 name, content = _receive(guest)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 node_peers.leave(guest)
                 continue
             found[name] = content

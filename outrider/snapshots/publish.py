@@ -390,5 +390,5 @@ def _fence_of(path: Path) -> int | None:
     """Return the fence of a MANIFEST; None if there is no readable one."""
     try:
         return int(json.loads(path.read_text(encoding="utf-8"))["fence"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None

@@ -21,7 +21,6 @@ import json
 import math
 from collections.abc import Mapping
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from outrider.snapshots import files, node_files
@@ -85,14 +84,14 @@ class RankInfo(NamedTuple):
 
     node: str = ""
     every: int = 1
-    seeds: Mapping[str, int] = MappingProxyType({})
+    seeds: Mapping[str, int] = frozendict()
     rack: str = ""
     copies_at: str = ""
     always_copy: bool = False
-    drawn: Mapping[str, str] = MappingProxyType({})
+    drawn: Mapping[str, str] = frozendict()
     send_every: int = 1
     partners: int = 1
-    described: Mapping[int, Description] = MappingProxyType({})
+    described: Mapping[int, Description] = frozendict()
     reads_node_files: bool = False
 
 
@@ -201,7 +200,7 @@ def _read(path: Path) -> RankRecords:
                 reads_node_files=bool(table.get("reads_node_files")),
             ),
         )
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return RankRecords({})
 
 

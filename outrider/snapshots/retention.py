@@ -131,7 +131,7 @@ def _is_valid(step: int, folder: Path, record: FenceRecord) -> bool:
     """
     try:
         body, _ = unseal((folder / MANIFEST).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     found = _FENCE.search(body)
     return (

@@ -85,7 +85,7 @@ def shard_matches(data: memoryview, expected: str) -> bool:
     Digest(kind)  # a missing package must not be taken for damage
     try:
         return shard_digests(data, kind).whole == expected
-    except (RestoreError, ValueError, LookupError, TypeError, AttributeError, struct.error):
+    except RestoreError, ValueError, LookupError, TypeError, AttributeError, struct.error:
         return False
 
 

@@ -154,7 +154,7 @@ def check_contents(
     try:
         facts = read_facts(data)
         step = facts["step"]
-    except (RestoreError, KeyError, struct.error):
+    except RestoreError, KeyError, struct.error:
         return "not a shard"
     manifest: Mapping[str, Any] = snapshot.manifest
     repeated: Mapping[str, object] = facts

@@ -4,13 +4,11 @@ import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from outrider.formats import refusal
 from outrider.snapshots.errors import LaterReleaseError, RestoreError, SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS
-
-_Record = TypeVar("_Record")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +25,7 @@ class VersionedJson:
     error: type[SnapshotError | RestoreError]
     damaged: str
 
-    def parse(self, text: bytes, source: str, convert: Callable[[Any], _Record]) -> _Record:
+    def parse[Record](self, text: bytes, source: str, convert: Callable[[Any], Record]) -> Record:
         """Return `convert(table)`, which raises one of `DAMAGE_ERRORS` if the table is invalid."""
         try:
             table = json.loads(text)
@@ -37,11 +35,11 @@ class VersionedJson:
         except DAMAGE_ERRORS:
             raise self.error(f"{source}: {self.damaged}") from None
 
-    def read(self, path: Path, convert: Callable[[Any], _Record]) -> _Record | None:
+    def read[Record](self, path: Path, convert: Callable[[Any], Record]) -> Record | None:
         """Return what `parse` makes of a file; None: there is no such file."""
         try:
             return self.parse(path.read_bytes(), str(path), convert)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except OSError as error:
             raise self.error(f"{path}: cannot be read: {error.strerror}") from None

@@ -32,7 +32,7 @@ def decode_object(answer: str | bytes) -> dict[str, Any]:
     """Return the object in an answer. Raises StrangeAnswerError."""
     try:
         decoded = json.loads(answer)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         decoded = None
     if not isinstance(decoded, dict):
         raise StrangeAnswerError("the answer is not a JSON object")

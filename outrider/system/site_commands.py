@@ -76,7 +76,7 @@ def scontrol(*arguments: str) -> str:
             timeout=SCONTROL_SECONDS,
             check=False,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return done.stdout if done.returncode == 0 else ""
 

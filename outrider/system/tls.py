@@ -68,7 +68,7 @@ class ReloadingContext(ssl.SSLContext):
 
     validity: Validity | None
 
-    def __new__(cls, *_: Any, server: bool, **__: Any) -> "ReloadingContext":
+    def __new__(cls, *_: Any, server: bool, **__: Any) -> ReloadingContext:
         return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(

@@ -182,7 +182,7 @@ def as_json(fleet: Fleet) -> dict[str, object]:
     return {"counts": counts(fleet, graph), "vertices": vertices, "edges": edges}
 
 
-def counts(fleet: Fleet, graph: "nx.DiGraph[Vertex]") -> dict[str, int]:
+def counts(fleet: Fleet, graph: nx.DiGraph[Vertex]) -> dict[str, int]:
     """Return the numbers of vertices by kind, and of GPUs, spares and cables between switches."""
     by_kind: dict[str, int] = dict.fromkeys(PLURALS, 0)
     for vertex in graph:
@@ -195,7 +195,7 @@ def counts(fleet: Fleet, graph: "nx.DiGraph[Vertex]") -> dict[str, int]:
     return by_kind | others
 
 
-def tree(fleet: Fleet) -> "Tree":
+def tree(fleet: Fleet) -> Tree:
     """Return the network from its upper switches down, then the other shared parts."""
     from rich.tree import Tree
 
@@ -211,7 +211,7 @@ def tree(fleet: Fleet) -> "Tree":
     def uppers(vertex: Vertex) -> list[Vertex]:
         return sorted(upper for upper in graph.successors(vertex) if upper[0] == "spine")
 
-    def add_switch(parent: "Tree", vertex: Vertex) -> None:
+    def add_switch(parent: Tree, vertex: Vertex) -> None:
         others = [upper[1] for upper in uppers(vertex)[1:]]
         also = f", also below {_shorten(compress(others))}" if others else ""
         kind = _kind_name(vertex, graph.nodes[vertex].get("tier", 0))
@@ -245,7 +245,7 @@ def _label(text: str) -> str:
     return escape(on_one_line(text))
 
 
-def _add_kind(root: "Tree", title: str, below: dict[Vertex, set[str]]) -> None:
+def _add_kind(root: Tree, title: str, below: dict[Vertex, set[str]]) -> None:
     """Add all shared parts of one kind, each with the nodes that depend on it."""
     if below:
         branch = root.add(title)

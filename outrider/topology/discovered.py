@@ -51,7 +51,7 @@ class DiscoveredSite:
                 )
         self.nodes[name] = msgspec.structs.replace(node, **changed)
 
-    def merge(self, other: "DiscoveredSite") -> None:
+    def merge(self, other: DiscoveredSite) -> None:
         """Add the facts of another source; earlier facts take precedence."""
         other_names = HostNames(other.nodes)
         for name, node in other.nodes.items():

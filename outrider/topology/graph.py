@@ -30,7 +30,7 @@ SHARED = ("mount", "switch", "rack", "power", "spine", "rail")
 TIERS_MAX = 100
 
 
-def site_graph(fleet: Fleet) -> "nx.DiGraph[Vertex]":
+def site_graph(fleet: Fleet) -> nx.DiGraph[Vertex]:
     """Build the graph of a site.
 
     It has no cycle: a cable points from the tier nearer to the nodes to the farther one. Vertices
@@ -93,7 +93,7 @@ class Rails:
         return named or (nic if nic in self._derived else None)
 
 
-def shared_parts(graph: "nx.DiGraph[Vertex]") -> Iterator[tuple[Vertex, tuple[Vertex, ...]]]:
+def shared_parts(graph: nx.DiGraph[Vertex]) -> Iterator[tuple[Vertex, tuple[Vertex, ...]]]:
     """Yield every node and port with the shared parts that it depends on, by kind and name.
 
     A port depends on its node's rack and power feed, but not on its management switch, which
@@ -124,7 +124,7 @@ def shared_parts(graph: "nx.DiGraph[Vertex]") -> Iterator[tuple[Vertex, tuple[Ve
         yield vertex, tuple(sorted(shared, key=lambda vertex: (SHARED.index(vertex[0]), vertex)))
 
 
-def _empty_graph() -> "nx.DiGraph[Vertex]":
+def _empty_graph() -> nx.DiGraph[Vertex]:
     try:
         import networkx as nx
     except ImportError as error:

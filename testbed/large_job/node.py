@@ -71,7 +71,7 @@ class Surroundings:
     counts: Counter[str] = field(default_factory=Counter)
     silent: set[str] = field(default_factory=set)
     step: int = 0
-    random: "random.Random" = field(default_factory=lambda: random.Random(0))  # noqa: S311
+    random: random.Random = field(default_factory=lambda: random.Random(0))  # noqa: S311
 
 
 @dataclass(slots=True, eq=False)

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, MutableSequence, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -54,8 +54,6 @@ from testbed.large_job.healthy import GPUS, READINGS, REPETITIONS, leaves
 from testbed.large_job.node import JOB, LargeJobNode, Surroundings
 from testbed.large_job.receiver import receiver
 
-_Item = TypeVar("_Item")
-
 SPARES: Final = 4
 #: Agents that start in a second.
 AGENTS_A_SECOND: Final = 100
@@ -74,7 +72,7 @@ class Usage:
     counts: Counter[str]
     cpu_seconds: dict[str, float]
 
-    def __sub__(self, before: "Usage") -> "Usage":
+    def __sub__(self, before: Usage) -> Usage:
         seconds = {
             name: now - before.cpu_seconds.get(name, 0.0) for name, now in self.cpu_seconds.items()
         }
@@ -319,7 +317,7 @@ def _address(number: int) -> str:
     return f"127.1.{number // 250}.{number % 250 + 1}"
 
 
-async def spread(items: Sequence[_Item], seconds: float, work: Callable[[_Item], None]) -> None:
+async def spread[Item](items: Sequence[Item], seconds: float, work: Callable[[Item], None]) -> None:
     """Do something with each item, evenly over a time."""
     began = time.monotonic()
     slices = max(1, min(len(items), int(seconds / SLICE_SECONDS)))

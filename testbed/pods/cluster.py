@@ -49,7 +49,7 @@ class PodCluster(CampaignCluster):
         site = self.site
         try:  # on a disk, the nodes' images take minutes to unpack and to remove
             mount_memory(site.cluster_folder())
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             raise DrillError("a file system in memory cannot be mounted") from None
         await self.monitoring.start(site.config_path())
         await self.scheduler.start()

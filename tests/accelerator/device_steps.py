@@ -15,7 +15,7 @@ from outrider.sdk.watch.failures import StallDetector
 DEVICE = "simulated"
 
 
-def in_thread(function: Callable[[], Any], name: str = "other") -> "Future[Any]":
+def in_thread(function: Callable[[], Any], name: str = "other") -> Future[Any]:
     """Call a function on a new thread."""
     result: Future[Any] = Future()
 

@@ -86,7 +86,7 @@ def test_a_transformer_with_adamw_gets_the_bits_of_the_cpu_without_a_wait(ahead:
     with Schedule(ahead, steps_ahead=ahead) as schedule:
         found_losses, found_weights = train(DEVICE, schedule)
     assert found_losses == losses
-    assert all(map(torch.equal, found_weights, weights))
+    assert all(map(torch.equal, found_weights, weights, strict=False))
     assert control.contexts() == {3}
 
 

@@ -152,7 +152,7 @@ class Cluster:
                                 < members
                             ):
                                 return False
-                except (aiohttp.ClientError, OSError):
+                except aiohttp.ClientError, OSError:
                     return False
                 return True
 

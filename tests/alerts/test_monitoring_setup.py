@@ -139,7 +139,7 @@ class Site:
             assert process.poll() is None, f"{name} ended: {log.read_text()[-2000:]}"
             try:
                 await get(f"http://{address}/-/ready", as_json=False)
-            except (aiohttp.ClientError, OSError):
+            except aiohttp.ClientError, OSError:
                 return False
             return True
 

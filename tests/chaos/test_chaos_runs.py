@@ -46,7 +46,7 @@ FOUND = {
 }
 
 
-def simulate(*options: str, **variables: str) -> "subprocess.CompletedProcess[str]":
+def simulate(*options: str, **variables: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "outrider.cli.shell", "simulate", "--chaos", *options]
     env = os.environ | variables
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=500)

@@ -100,7 +100,7 @@ def test_agent_uses_less_than_60_mib(
         if folder.name.isdecimal():
             try:
                 parent = int((folder / "stat").read_text().rpartition(")")[2].split()[1])
-            except (OSError, IndexError, ValueError):
+            except OSError, IndexError, ValueError:
                 continue
             if parent in group:
                 group.append(int(folder.name))

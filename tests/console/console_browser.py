@@ -20,7 +20,7 @@ class User:
     def __init__(self, browser: Any, url: str) -> None:
         self.browser, self.url = browser, url
 
-    def log_in(self, token: str, name: str = "ada", at: str = "#/") -> "User":
+    def log_in(self, token: str, name: str = "ada", at: str = "#/") -> User:
         """Open the page without stored data and log in."""
         self.browser.get(f"{self.url}/console/person")  # of the same origin, and quickly drawn
         self.browser.execute_script("sessionStorage.clear(); localStorage.clear()")
@@ -32,7 +32,7 @@ class User:
         self.find("#enter").click()
         return self
 
-    def go(self, at: str) -> "User":
+    def go(self, at: str) -> User:
         self.browser.execute_script("location.hash = arguments[0]", at)
         return self
 

@@ -42,7 +42,7 @@ class Stream:
         )
         self.answer = self.connection.getresponse()
 
-    def __enter__(self) -> "Stream":
+    def __enter__(self) -> Stream:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -444,7 +444,7 @@ def configure(folder: Path, shipped: Path, found: Path, token: str) -> None:
 
 
 def _wait(
-    site: PrometheusSite, condition: str, process: "subprocess.Popen[bytes]", log: Path
+    site: PrometheusSite, condition: str, process: subprocess.Popen[bytes], log: Path
 ) -> None:
     end = time.monotonic() + 90
     while time.monotonic() < end:

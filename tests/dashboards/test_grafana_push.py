@@ -42,7 +42,7 @@ def token(tmp_path: Path) -> str:
     return str(path)
 
 
-def push(grafana: Grafana, token: str, *more: str) -> "subprocess.CompletedProcess[str]":
+def push(grafana: Grafana, token: str, *more: str) -> subprocess.CompletedProcess[str]:
     command = [PYTHON, "-c", RUN, "--push", grafana.url, "--token-file", token, "--json", *more]
     return subprocess.run(
         command,
@@ -54,7 +54,7 @@ def push(grafana: Grafana, token: str, *more: str) -> "subprocess.CompletedProce
     )
 
 
-def outcomes(done: "subprocess.CompletedProcess[str]") -> dict[str, Any]:
+def outcomes(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return {
         result["uid"]: result["outcome"] for result in map(json.loads, done.stdout.splitlines())
     }

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.real
 DRILL = [*OUTRIDER, "drill"]
 
 
-def drill(*arguments: str, **variables: str) -> "subprocess.CompletedProcess[str]":
+def drill(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
     env = os.environ | variables
     # Linux can share the processors out by session, and each of a drill's programs has its own.
     return subprocess.run(

@@ -67,7 +67,7 @@ def test_every_end_removes_the_secrets_and_keeps_the_logs(tmp_path: Path, end: s
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup
     try:
         asyncio.run(run())
-    except (DrillError, asyncio.CancelledError):
+    except DrillError, asyncio.CancelledError:
         assert end != "success"
     finally:
         signal.signal(signal.SIGHUP, before)

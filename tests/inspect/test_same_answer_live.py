@@ -158,7 +158,7 @@ class Answer:
     response: str = "ignore"
     part: tuple[tuple[str, Any], ...] = ()
 
-    def is_about(self, other: "Answer") -> bool:
+    def is_about(self, other: Answer) -> bool:
         """Return whether no name that both give for the part differs."""
         mine, theirs = dict(self.part), dict(other.part)
         return all(str(mine[key]) == str(theirs[key]) for key in mine.keys() & theirs.keys())

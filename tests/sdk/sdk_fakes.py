@@ -41,7 +41,7 @@ class FakeAgent:
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def start(self) -> "FakeAgent":
+    def start(self) -> FakeAgent:
         Path(self.socket).unlink(missing_ok=True)
         self._server = socket.socket(socket.AF_UNIX)
         self._server.bind(self.socket)

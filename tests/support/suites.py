@@ -63,7 +63,7 @@ def _commit(folder):
     try:
         command = ["git", "rev-parse", "HEAD"]
         return subprocess.check_output(command, cwd=folder, stderr=subprocess.DEVNULL).decode()[:8]
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
 
 

@@ -95,7 +95,9 @@ async def test_a_job_that_has_ended_well_loses_its_record_and_is_listed_for_a_wh
     ids=["stopped", "vanished", "down"],
 )
 async def test_any_other_record_goes_after_an_hour_unless_the_job_is_down(witness, codes, is_kept):
-    assert await after(witness, KEPT_SECONDS - 60, job(), *map(ended, (0, 1), codes)) == ["j"]
+    assert await after(
+        witness, KEPT_SECONDS - 60, job(), *map(ended, (0, 1), codes, strict=False)
+    ) == ["j"]
     assert await after(witness, 60) == ["j"] * is_kept
     assert len(shown(witness.recent_state)) == len(witness.engine.jobs) == is_kept
 

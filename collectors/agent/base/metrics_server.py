@@ -47,7 +47,7 @@ class MetricsServer:
         address: str,
         port: int,
         tokens: tuple[str, ...],
-        tls: "ReloadingContext | None" = None,
+        tls: ReloadingContext | None = None,
     ) -> None:
         if not tokens and not is_loopback(address):
             raise InputError(
@@ -88,7 +88,7 @@ class _Server(socketserver.ThreadingTCPServer):
         self,
         address: tuple[str, int],
         handler: type[socketserver.StreamRequestHandler],
-        tls: "ReloadingContext | None",
+        tls: ReloadingContext | None,
     ) -> None:
         self._tls = tls
         self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET

@@ -289,7 +289,7 @@ class Slot:
             return bool(self.previous_bytes or self.labels())
         return self.is_of_process(rank) and bool(self.previous_bytes)
 
-    def inherit(self, earlier: "Slot") -> None:
+    def inherit(self, earlier: Slot) -> None:
         """Take over the copies of the attempt before, or those that it had not replaced yet."""
         with contextlib.suppress(OSError):
             (earlier.previous if earlier.previous_bytes else earlier.copy).rename(self.previous)
@@ -567,7 +567,7 @@ class NodeSlots:
         """Return whether `assign` would refuse a rank because of other slots' memory."""
         try:
             self._clear_for(rank)
-        except (SlotError, OSError):
+        except SlotError, OSError:
             return False
         known = self._slots.get(rank.key)
         return not (known and known.serves(rank)) and bool(self._why_no_room(rank))

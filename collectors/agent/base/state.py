@@ -121,7 +121,7 @@ def next_start(folder: Path) -> int:
     path = folder / "start"
     try:
         before = int(path.read_text(encoding="ascii"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         before = 0
     number = max(before + 1, int(time.monotonic()))
     replace_file(path, str(number).encode())

@@ -78,7 +78,7 @@ class _Attempt(NamedTuple):
         return job_key(self.job, self.launch)
 
     @classmethod
-    def of(cls, rank: ConnectedRank) -> "_Attempt":
+    def of(cls, rank: ConnectedRank) -> _Attempt:
         return cls(rank.job, rank.launch, rank.base or rank.attempt, rank.uid)
 
 

@@ -324,7 +324,7 @@ class CopySender:
             self._counts.failures += 1
             self._paused[route.partner, rank.job] = time.monotonic() + CLOSED_RETRY_SECONDS
             return False
-        except (OSError, ValueError):
+        except OSError, ValueError:
             answer = None
         if answer in (KEPT, NOT_KEPT):
             self._send_seconds[route] = time.monotonic() - began

@@ -13,7 +13,7 @@ import socket
 import struct
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -81,7 +81,6 @@ RANK_KINDS = frozenset(
 _MOUNT_DEPTH_MAX = 16
 _OCTAL = re.compile(r"\\([0-7]{3})")
 _PEER = struct.Struct("3i")
-_Message = TypeVar("_Message")
 
 
 def decode_line(line: bytes, frames: int = 200) -> ClientLine:
@@ -102,7 +101,7 @@ class ConnectionHandler(Protocol):
 
     def former_rank(self, job: str) -> int | None: ...
 
-    def on_rank_hello(self, rank: ConnectedRank, connection: "Connection") -> None: ...
+    def on_rank_hello(self, rank: ConnectedRank, connection: Connection) -> None: ...
 
     def on_rank_event(self, rank: ConnectedRank, event: RankEvent) -> None: ...
 
@@ -199,7 +198,7 @@ class Connection:
     """
 
     def __init__(
-        self, server: "LocalSocketServer", connection: socket.socket, peer: tuple[int, int, int]
+        self, server: LocalSocketServer, connection: socket.socket, peer: tuple[int, int, int]
     ) -> None:
         self._server = server
         self._connection = connection
@@ -567,7 +566,7 @@ class LocalSocketServer:
         return own >= CONNECTIONS_MAX - len(self._connections)
 
 
-def _decode(line: bytes, kind: type[_Message]) -> _Message:
+def _decode[Message](line: bytes, kind: type[Message]) -> Message:
     """Decode a message. Accepts NaN and Infinity, which Python's `json` writes."""
     if b"NaN" in line or b"Infinity" in line:
         return msgspec.convert(json.loads(line), kind)

@@ -10,7 +10,7 @@ import os
 import time
 from collections.abc import Callable
 from operator import is_
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -65,7 +65,6 @@ JOBS_REMEMBERED = 256
 #: A rank's answer waits this long for other jobs' copies to be freed, and checks at this interval.
 EVICTION_SECONDS = 30.0
 EVICTION_POLL_SECONDS = 0.02
-_Value = TypeVar("_Value")
 _COMMANDS: dict[str, Command] = {
     "copy": "copy",
     "publish": "publish",
@@ -225,7 +224,9 @@ class MembershipReporter:
         running. `now`: monotonic seconds.
         """
         running = [slot for slot in self._table if not slot.ended]
-        same = len(running) == len(self._running) and all(map(is_, running, self._running))
+        same = len(running) == len(self._running) and all(
+            map(is_, running, self._running, strict=False)
+        )
         if same and now < self._check_at:
             return
         self._running = running
@@ -817,7 +818,7 @@ class RankManager:
         return {"node": self._node, "job": job, "rank": rank}
 
 
-def _remember(known: dict[str, _Value], job: str, value: _Value) -> None:
+def _remember[Value](known: dict[str, Value], job: str, value: Value) -> None:
     known.pop(job, None)
     known[job] = value
     while len(known) > JOBS_REMEMBERED:

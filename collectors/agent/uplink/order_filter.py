@@ -68,7 +68,7 @@ class OrderFilter:
 
     @staticmethod
     def _remember(
-        table: "OrderedDict[str, None] | OrderedDict[str, int]", key: str, value: int | None
+        table: OrderedDict[str, None] | OrderedDict[str, int], key: str, value: int | None
     ) -> None:
         table[key] = value  # type: ignore[assignment]
         table.move_to_end(key)

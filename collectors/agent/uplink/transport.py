@@ -132,7 +132,7 @@ class _Connection:
         self._http.close()
 
 
-def all_read_summaries(links: "list[WitnessLink]") -> bool:
+def all_read_summaries(links: list[WitnessLink]) -> bool:
     """Return whether the witnesses that have answered read summaries of steps, and one has."""
     return {link.reads_summaries for link in links} - {None} == {True}
 

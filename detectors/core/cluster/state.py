@@ -104,7 +104,7 @@ class Gpu:
     pci: str | None = None
     uuid: str | None = None
     codes: dict[int, float] = field(default_factory=dict)
-    merged: "Gpu | None" = None
+    merged: Gpu | None = None
 
     def subject(self) -> Subject:
         """Return every name that is known."""

@@ -5,15 +5,12 @@ of an earlier release can count them during an upgrade. Its own witnesses send n
 """
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
 from detectors.core.cluster.state import ClusterState
 from outrider.incidents import FaultDetails, Vote, WitnessView
 from outrider.job_keys import short_forms
-
-_Details = TypeVar("_Details", bound=FaultDetails)
 
 
 def to_stored(vote: Vote | WitnessView) -> Vote | WitnessView:
@@ -31,7 +28,9 @@ def with_keys(vote: Vote | WitnessView, cluster: ClusterState) -> Vote | Witness
     return vote if is_keyed else _renamed(vote, keys.__getitem__, {})
 
 
-def renamed_details(details: _Details, rename: Callable[[str], str]) -> _Details:
+def renamed_details[Details: FaultDetails](
+    details: Details, rename: Callable[[str], str]
+) -> Details:
     """Return the details of a fault with other names for its jobs."""
     jobs, dead = details.jobs, details.dead_ranks
     return replace(

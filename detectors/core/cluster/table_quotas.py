@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Hashable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from outrider.fleet import Fleet
 
@@ -11,10 +11,8 @@ LARGE_SHARE: Final = 1 / 16
 #: Entries that one node may add to a table that is half full.
 RESERVED_ENTRIES: Final = 64
 
-Key = TypeVar("Key")
 
-
-def eviction_candidates(reporters: Mapping[Key, str | None]) -> list[Key]:
+def eviction_candidates[Key](reporters: Mapping[Key, str | None]) -> list[Key]:
     """Return the keys of the node with the largest share if that is large, else all; in order.
 
     Args:

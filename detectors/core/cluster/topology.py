@@ -4,8 +4,6 @@ The arrays are derived from the site's graph, which is dropped afterwards. With 
 eight ports each, the graph takes some hundred MiB for some seconds, and the arrays 30 MiB.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

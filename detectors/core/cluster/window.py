@@ -5,7 +5,7 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Sequence
 from math import ceil, inf
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     import numpy as np
@@ -20,10 +20,8 @@ NEVER = float("-inf")
 #: Up to so many nodes are swept without numpy: about as fast, and nothing to import.
 FEW = 100
 
-T = TypeVar("T")
 
-
-def moved(values: Sequence[T], rows_before: Sequence[int | None], new: T) -> list[T]:
+def moved[T](values: Sequence[T], rows_before: Sequence[int | None], new: T) -> list[T]:
     """Return a value for each row of a changed fleet: that of its row before, or else `new`."""
     return [new if row is None else values[row] for row in rows_before]
 
@@ -62,7 +60,7 @@ class Arrivals:
         self._expected: set[int] = set()
         self._arrays = self._as_arrays()
 
-    def _as_arrays(self) -> "_Arrays | None":
+    def _as_arrays(self) -> _Arrays | None:
         if len(self.last) <= FEW:
             return None
         return _Arrays(self.last, self._timeout, self.judged, self.late)
@@ -182,7 +180,7 @@ class _Arrays:
     """The sweeps of `Arrivals` over many rows. The arrays share memory with its buffers."""
 
     def __init__(
-        self, last: "array[float]", timeout: "array[float]", judged: bytearray, late: bytearray
+        self, last: array[float], timeout: array[float], judged: bytearray, late: bytearray
     ) -> None:
         import numpy as np
 
@@ -209,7 +207,7 @@ class _Arrays:
         return float((self.last + self.timeout)[watched].min()) if watched.any() else float("inf")
 
 
-def _rows(chosen: "npt.NDArray[np.bool_]") -> list[int]:
+def _rows(chosen: npt.NDArray[np.bool_]) -> list[int]:
     rows: list[int] = chosen.nonzero()[0].tolist()
     return rows
 

@@ -68,7 +68,7 @@ class Suspicion:
     renew: float = 0.0
     whole_node: bool = False
 
-    def update(self, newer: "Suspicion") -> bool:
+    def update(self, newer: Suspicion) -> bool:
         """Take over a newer finding on the same fault. Return whether the vote changes."""
         before = self._vote_content()
         merge_evidence(self.evidence, newer.evidence, EVIDENCE_MAX)

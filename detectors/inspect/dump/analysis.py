@@ -137,7 +137,7 @@ def _behind_prefix(line: str) -> Any:
     """Return the object behind a time stamp or another prefix; the line if there is none."""
     try:
         return json.loads(line[line.index("{") :])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return line
 
 

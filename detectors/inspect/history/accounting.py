@@ -66,7 +66,7 @@ class Accounting:
         for number, line in enumerate(rows, 2):
             try:
                 run = _run(_cells(columns, line)) if line.strip() else None
-            except (ValueError, OverflowError, OSError):
+            except ValueError, OverflowError, OSError:
                 bad.append(number)
                 continue
             if run is not None:

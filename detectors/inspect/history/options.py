@@ -3,11 +3,9 @@
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import click
-
-F = TypeVar("F", bound=Callable[..., object])
 
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _OPTIONS: Final = (
@@ -91,7 +89,7 @@ class HistoryOptions:
                 raise click.UsageError(f"--{option} needs --prometheus.")
 
 
-def history_options(command: F) -> F:
+def history_options[F: Callable[..., object]](command: F) -> F:
     """Add the options to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)

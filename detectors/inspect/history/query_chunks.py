@@ -5,13 +5,11 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.client import Store, StoreError
 from outrider.units import date_text
-
-T = TypeVar("T")
 
 #: A query that took less is followed by one twice as long, so that none keeps the store busy for
 #: much longer. Shorter ones cost more in all: each looks up all series, and decodes the chunks at
@@ -74,7 +72,7 @@ def unread_text(what: str, units: range, unit_seconds: int, why: str) -> str:
     return f"{what} from {first} to {last}: {why}"
 
 
-async def side_by_side(
+async def side_by_side[T](
     jobs: Iterable[Callable[[], Awaitable[T]]], count: int, on_result: Callable[[T], None]
 ) -> None:
     """Run `count` jobs at a time, and pass on their results in order. A failure ends the rest."""

@@ -63,7 +63,7 @@ class FlaggedHours:
     seen: dict[str, int] = field(default_factory=lambda: defaultdict(int))
     expected: set[tuple[int, str]] = field(default_factory=set)
 
-    def add(self, other: "FlaggedHours") -> None:
+    def add(self, other: FlaggedHours) -> None:
         """Merge the screening results of another target of the node."""
         self.targets |= other.targets
         self.hours |= other.hours

@@ -237,7 +237,7 @@ class Source:
         self._is_wrapped = text.is_needed
         self._head = text.head if text.is_needed else self.head
 
-    def part(self, content: Extent, first_line: int) -> "Source":
+    def part(self, content: Extent, first_line: int) -> Source:
         """Return some of the lines that `blocks` has yielded as an input of their own."""
         part = Source(
             self.path,
@@ -250,7 +250,7 @@ class Source:
         part.is_cut_off = self.is_cut_off
         return part
 
-    def excusing(self, lines: Set[int]) -> "Source":
+    def excusing(self, lines: Set[int]) -> Source:
         """Return a copy in which these lines are known to be harmless."""
         view = copy(self)
         view.excused = lines

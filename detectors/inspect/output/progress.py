@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from detectors.inspect.input.sources import Progress, Source
 
@@ -11,10 +11,8 @@ from detectors.inspect.input.sources import Progress, Source
 PROGRESS_BYTES_MIN: Final = 32 << 20
 PROGRESS_FILES_MIN: Final = 200
 
-_File = TypeVar("_File")
 
-
-def track_opening(files: list[_File]) -> Iterator[_File]:
+def track_opening[File](files: list[File]) -> Iterator[File]:
     """Yield the files, and show how many of them have been opened."""
     if len(files) < PROGRESS_FILES_MIN or not sys.stderr.isatty():
         yield from files

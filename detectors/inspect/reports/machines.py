@@ -21,7 +21,7 @@ class ToolReport(NamedTuple):
         """The UUID of each GPU by its address."""
         return {field.pci: field.text for field in self.fields if "uuid: GPU-" in field.text}
 
-    def on(self, node: str | None) -> "ToolReport":
+    def on(self, node: str | None) -> ToolReport:
         """Return the report with a machine for the fields that name none."""
         return ToolReport(
             self.source, [field._replace(node=field.node or node) for field in self.fields]

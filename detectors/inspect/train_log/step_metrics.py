@@ -90,7 +90,7 @@ class LogStepMetrics:
     """
 
     def __init__(
-        self, context: Context, source: str = "log", earlier: "LogStepMetrics | None" = None
+        self, context: Context, source: str = "log", earlier: LogStepMetrics | None = None
     ) -> None:
         #: The newest step lines of each file in earlier attempts.
         self._earlier: dict[str | None, StepLines] = earlier._newest() if earlier else {}
@@ -122,12 +122,12 @@ class LogStepMetrics:
             lines.continue_from(self._earlier.pop(file))
         lines.started(step if kind == "resumed" else None)
 
-    def _newest(self) -> "dict[str | None, StepLines]":
+    def _newest(self) -> dict[str | None, StepLines]:
         return self._earlier | {
             file: lines for file, lines in self._files.items() if lines.has_history
         }
 
-    def _lines_of(self, file: str | None) -> "StepLines":
+    def _lines_of(self, file: str | None) -> StepLines:
         """Return the step lines of a file, also of one that is new."""
         if file not in self._files:
             if len(self._files) >= FILES_MAX:
@@ -370,7 +370,7 @@ class StepLines:
         if restored is not None:
             self._restored = restored
 
-    def continue_from(self, earlier: "StepLines") -> None:
+    def continue_from(self, earlier: StepLines) -> None:
         """Take over the rules of an earlier attempt, which compare a resumed run with it."""
         self._cluster = earlier._cluster
         self._suspicions = earlier._suspicions

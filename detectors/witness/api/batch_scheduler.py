@@ -10,7 +10,7 @@ import asyncio
 import re
 from collections import deque
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -19,8 +19,6 @@ BATCHES_PER_ITERATION: Final = 32
 #: Batches cost less together. So after so many in a row, the next ones gather for so many seconds.
 BUSY_BATCHES: Final = 8
 GATHER_SECONDS: Final = 0.05
-
-_Item = TypeVar("_Item")
 
 
 def _marker(key: str, value: str) -> bytes:
@@ -39,16 +37,16 @@ def has_fault(body: bytes) -> bool:
     return bool(_FAULT.search(body)) or (exits > 0 and exits > body.count(_ORDERED_EXIT))
 
 
-class BatchScheduler(Generic[_Item]):
+class BatchScheduler[Item]:
     """Gives `work`, which must not raise, up to `BATCHES_PER_ITERATION` items at a time."""
 
-    def __init__(self, work: Callable[[list[_Item]], None]) -> None:
+    def __init__(self, work: Callable[[list[Item]], None]) -> None:
         self._work = work
-        self._waiting: deque[_Item] = deque()
+        self._waiting: deque[Item] = deque()
         self._has_next_turn = False
         self._in_a_row = 0
 
-    def add(self, item: _Item) -> None:
+    def add(self, item: Item) -> None:
         """Have an item handled in the next turn that has room."""
         if not self._has_next_turn:
             self._has_next_turn = True

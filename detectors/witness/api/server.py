@@ -273,7 +273,7 @@ class Caller:
     person: str = ""
 
     @staticmethod
-    def granted(grants: list[tuple[Role, Team | None]], person: str = "") -> "Caller":
+    def granted(grants: list[tuple[Role, Team | None]], person: str = "") -> Caller:
         """Return a caller with roles of teams and of the site (None); operators are viewers."""
         grants = grants + [(Role.VIEWER, team) for role, team in grants if role is Role.OPERATOR]
         return Caller(
@@ -332,7 +332,7 @@ class Access:
         self._proxy_networks = [*map(ipaddress.ip_network, self._section.proxy.addresses)]
 
     @classmethod
-    def from_section(cls, section: SecuritySection, node_keys: NodeKeys | None = None) -> "Access":
+    def from_section(cls, section: SecuritySection, node_keys: NodeKeys | None = None) -> Access:
         """Read the configured token files; nodes need a token or credentials of their own.
 
         Raises:
@@ -595,7 +595,7 @@ async def _errors_as_json(request: web.Request, handler: Handler) -> web.StreamR
         return await handler(request)
     except web.HTTPException as error:
         return answer({"error": error.reason}, error.status)
-    except (asyncio.CancelledError, ConnectionError):
+    except asyncio.CancelledError, ConnectionError:
         raise
     except Exception:  # a bug: its details are for the log, not for the caller
         log.exception("http_error", path=request.path)

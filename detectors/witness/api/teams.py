@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import structlog
@@ -18,7 +18,6 @@ from outrider.job_keys import name_of
 from outrider.system import pod_api
 
 log = structlog.get_logger()
-S = TypeVar("S", bound=SiteStatus)
 
 #: How often the pods of jobs are listed, seconds, and how many jobs are remembered.
 LIST_SECONDS: Final = 30.0
@@ -64,7 +63,7 @@ class JobScope:
         of_jobs = incident.fault.startswith("job.") and incident.culprit in ("app", "data", "none")
         return self.is_site or (of_jobs and bool(jobs) and all(map(self.has_job, jobs)))
 
-    def of_status(self, status: S) -> S:
+    def of_status[S: SiteStatus](self, status: S) -> S:
         """Return the site's status without its entries on other jobs."""
         if self.is_site:
             return status

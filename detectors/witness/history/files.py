@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -22,7 +22,6 @@ from outrider.protocol.wire import UNREADABLE
 from outrider.system.atomic_files import replace_file
 
 FORMAT: Final = 3
-Row = TypeVar("Row", UsageInterval, NodeLogEntry, CoverageSpan)
 
 
 class HistoryFiles:
@@ -87,7 +86,9 @@ class HistoryFiles:
         """Yield all entries of a node, oldest first."""
         return self._rows("nodes", 0.0, NodeLogEntry, b'"node":' + msgspec.json.encode(node))
 
-    def _rows(self, name: str, since: float, kind: type[Row], wanted: bytes) -> Iterator[Row]:
+    def _rows[Row: (UsageInterval, NodeLogEntry, CoverageSpan)](
+        self, name: str, since: float, kind: type[Row], wanted: bytes
+    ) -> Iterator[Row]:
         decoder = msgspec.json.Decoder(kind)
         for path in sorted(self.folder.glob(f"{name}-*.jsonl")):
             if path.stem.partition("-")[2] < day_of(since):

@@ -6,7 +6,7 @@ shows its own numbers only while it leads, or while it gets no answer from the o
 
 import asyncio
 import math
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import aiohttp
@@ -23,8 +23,6 @@ from outrider.errors import OutriderError
 from outrider.job_keys import by_key, name_of
 from outrider.protocol.wire import UNREADABLE
 from outrider.site_health import SiteHealth
-
-T = TypeVar("T")
 
 GOODPUT_PATH: Final = "/v1/history/goodput"
 INTERVALS_PATH: Final = "/v1/history/spells"
@@ -130,7 +128,7 @@ class LeaderHistory:
         try:
             async with asyncio.timeout(HEALTH_SECONDS):
                 return await self._ask(leader, HEALTH_PATH, SiteHealth)
-        except (OutriderError, TimeoutError):
+        except OutriderError, TimeoutError:
             return None
 
     async def _other_leader(self) -> Member | None:
@@ -147,7 +145,7 @@ class LeaderHistory:
         self._goodputs = by_key(goodputs, lambda goodput: goodput.id)
         self._answered_t = self._ledger.clock.monotonic()
 
-    async def _ask(self, leader: Member, path: str, form: type[T]) -> T:
+    async def _ask[T](self, leader: Member, path: str, form: type[T]) -> T:
         """Return the leader's answer. Raises OutriderError."""
         security = self._config.get(SecuritySection)
         tokens = security.viewer_tokens if security.viewer_token_file else security.operator_tokens

@@ -7,7 +7,7 @@ identity and need not check again.
 
 from collections import deque
 from functools import cached_property
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -43,7 +43,6 @@ class Slots(tuple[tuple[str, int], ...]):
         return frozenset(self.ranks_of)
 
 
-_Decoded = TypeVar("_Decoded")
 _split = msgspec.msgpack.Decoder(list[dict[str, msgspec.Raw]]).decode
 _JOB: Final = msgspec.Raw(msgspec.msgpack.encode("job"))
 _KIND_JOB: Final = msgspec.msgpack.encode("kind") + bytes(_JOB)
@@ -110,7 +109,7 @@ class BatchDecoder:
         return {key: value for key, value in data.items() if key != "nodes"} | {"slots": slots}
 
 
-def _checked(decoded: _Decoded) -> _Decoded:
+def _checked[Decoded](decoded: Decoded) -> Decoded:
     try:
         msgspec.json.encode(decoded)  # as journal and ledger will
     except TypeError as error:

@@ -7,7 +7,7 @@ them. No I/O.
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct, structs
 
@@ -15,7 +15,6 @@ from detectors.witness.intake.job_descriptions import Slots
 from outrider.signals import Signal
 
 _NO_SLOTS: Final = Slots()
-_Key = TypeVar("_Key")
 
 
 class JobReport(Struct, frozen=True):
@@ -146,7 +145,7 @@ def _claim(report: JobReport) -> Hashable:
     return report.start, report.world, report.nodes
 
 
-def _count(counts: Counter[_Key], keys: Iterable[_Key], change: int) -> None:
+def _count[Key](counts: Counter[Key], keys: Iterable[Key], change: int) -> None:
     for key in keys:
         if count := counts.get(key, 0) + change:
             counts[key] = count

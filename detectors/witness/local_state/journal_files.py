@@ -87,7 +87,7 @@ class JournalFile:
         try:
             with gzip.open(self.path, "rb") as file:
                 yield from file
-        except (EOFError, zlib.error):  # still being written, or cut off by a crash
+        except EOFError, zlib.error:  # still being written, or cut off by a crash
             return
         except OSError as error:
             reason = f"cannot be read: {error.strerror or error}"

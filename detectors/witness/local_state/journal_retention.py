@@ -53,7 +53,7 @@ class _Incident:
     until: float
 
     @staticmethod
-    def of(record: IncidentRecord) -> "_Incident":
+    def of(record: IncidentRecord) -> _Incident:
         opened = datetime.fromisoformat(record.opened).timestamp()
         margin_seconds = max(0.0, record.times["confirmed"] - min(record.times.values()))
         named = [record.subject.node, *(piece.subject.node for piece in record.evidence)]

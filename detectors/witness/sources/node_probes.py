@@ -80,7 +80,7 @@ class NodeProbes:
             found = await asyncio.get_running_loop().getaddrinfo(
                 name, None, family=address_family(name), type=socket.SOCK_DGRAM
             )
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return None
         return str(found[0][4][0])
 

@@ -3,7 +3,7 @@
 import ssl
 from base64 import b64encode
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -14,7 +14,6 @@ from outrider.protocol.wire import UNREADABLE
 ANSWER_BYTES_MAX: Final = 1 << 20
 #: What a read raises if a BMC is absent, slow, refuses the login, or answers something else.
 BMC_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError, ValueError, *UNREADABLE)
-Resource = TypeVar("Resource")
 
 
 class Link(msgspec.Struct, frozen=True):
@@ -37,7 +36,7 @@ class RedfishClient:
         self._section = section
         self._session: aiohttp.ClientSession | None = None
 
-    async def get(self, node: str, path: str, kind: type[Resource]) -> Resource:
+    async def get[Resource](self, node: str, path: str, kind: type[Resource]) -> Resource:
         """Return a resource of a node's BMC. Raises one of `BMC_ERRORS`."""
         if not path.startswith("/"):  # it would change the host that gets the login
             raise ValueError(f"{path[:60]!r} is not a path")

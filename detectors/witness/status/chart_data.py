@@ -37,8 +37,8 @@ class WorkColumn:
 
     wall: float
     step: int
-    seconds: "array[float]"
-    ranks: "array[int]"
+    seconds: array[float]
+    ranks: array[int]
 
 
 class RankWork:
@@ -79,12 +79,15 @@ class RankWork:
         per_rank = steps.each
         if per_rank.compute_s:
             work = list(
-                map(add, per_rank.compute_s, per_rank.data_s)
+                map(add, per_rank.compute_s, per_rank.data_s, strict=False)
                 if per_rank.data_s
                 else per_rank.compute_s
             )
         else:
-            work = [max(0.0, seconds) for seconds in map(sub, per_rank.step_s, per_rank.wait_s)]
+            work = [
+                max(0.0, seconds)
+                for seconds in map(sub, per_rank.step_s, per_rank.wait_s, strict=False)
+            ]
         if not self.columns:
             return
         last = self.columns[-1]

@@ -58,7 +58,7 @@ class Launchers:
         self.ports = itertools.count(1)
         self._groups: dict[str, LauncherGroup] = {}
 
-    def start(self, machine: Machine, environment: TaskEnvironment) -> "LauncherModel":
+    def start(self, machine: Machine, environment: TaskEnvironment) -> LauncherModel:
         """Start a launcher; a `Program`."""
         group = self._groups.setdefault(environment.allocation, LauncherGroup(self))
         return LauncherModel(group, machine, environment)
@@ -162,7 +162,7 @@ class LauncherGroup:
 
     def _start_requested(
         self, environment: TaskEnvironment, machine: Machine, _: TaskEnvironment
-    ) -> "LauncherModel":
+    ) -> LauncherModel:
         has_job = any(member.is_alive and not member.is_over for member in self.members)
         launcher = LauncherModel(self, machine, environment, is_requested=True)
         if not has_job:

@@ -45,7 +45,7 @@ class TaskEnvironment:
 class ProcessModel(abc.ABC):
     """A rank or a launcher. `code`: its exit status; None: it has not ended."""
 
-    def __init__(self, machine: "Machine") -> None:
+    def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self.code: int | None = None
         self.is_frozen = False

@@ -56,7 +56,7 @@ class AttemptModel:
     """
 
     began_t: float
-    ranks: dict[int, "RankModel"] = field(default_factory=dict)
+    ranks: dict[int, RankModel] = field(default_factory=dict)
     step: int | None = None
     step_t: float = 0.0
     is_hung: bool = False
@@ -113,7 +113,7 @@ class TrainingModel:
         #: Where its ranks have trained last, as far as the shared folder has that.
         self._homes: list[Machine] = []
 
-    def start_plain(self, machine: Machine, environment: TaskEnvironment) -> "RankModel":
+    def start_plain(self, machine: Machine, environment: TaskEnvironment) -> RankModel:
         """Start a rank without a launcher; a `Program`."""
         key = AttemptKey(
             environment.launch, environment.start, environment.fence, environment.allocation
@@ -122,7 +122,7 @@ class TrainingModel:
         rank.report_membership("processes")  # the agent finds it before it attaches
         return rank
 
-    def join(self, rank: "RankModel") -> AttemptModel:
+    def join(self, rank: RankModel) -> AttemptModel:
         """Return the process group of a rank that starts."""
         if rank.key not in self.attempts:
             self.attempts[rank.key] = AttemptModel(time.monotonic())
@@ -140,7 +140,7 @@ class TrainingModel:
             return {"owner": {"user": self.spec.user}, "user": USER_IDS[self.spec.user]}
         return {"owner": {"namespace": self.spec.user}, "user": USER_IDS["default"]}
 
-    def live_ranks(self) -> list["RankModel"]:
+    def live_ranks(self) -> list[RankModel]:
         """Return its ranks that exist."""
         groups = self.attempts.values()
         return [rank for group in groups for rank in group.ranks.values() if rank.is_alive]
@@ -251,7 +251,7 @@ class RankModel(ProcessModel):
         machine: Machine,
         key: AttemptKey,
         index: int,
-        on_exit: Callable[["RankModel"], None] | None = None,
+        on_exit: Callable[[RankModel], None] | None = None,
     ) -> None:
         super().__init__(machine)
         self.key = key

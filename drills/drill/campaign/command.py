@@ -502,7 +502,7 @@ def _check_plan(path: Path, plan: _Plan, resume: bool) -> None:
         return
     try:
         before = msgspec.json.decode(path.read_bytes(), type=_Plan)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         raise InputError(
             "has no campaign to continue", file=str(path.parent), key="--resume"
         ) from None

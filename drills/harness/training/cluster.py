@@ -200,7 +200,7 @@ class DrillCluster:
         """Return the job's exit status; None: it has not ended."""
         try:
             return int(self.site.status_file().read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def events(self) -> list[SchedulerEvent]:

@@ -137,7 +137,7 @@ class RunRecords:
         ends = [held.end for _, held in sorted(self.last()[0].steps.items())]
         return statistics.median(later - earlier for earlier, later in itertools.pairwise(ends))
 
-    def differences(self, other: "RunRecords") -> list[str]:
+    def differences(self, other: RunRecords) -> list[str]:
         """Return a sentence for each step in which two runs differ."""
         return [
             f"step {step}: {self.step_facts(step)} and not {other.step_facts(step)}"
@@ -207,6 +207,6 @@ def newest_step(folder: Path, world: int) -> int:
                 entry = json.loads(line)
                 newest[rank] = max(newest.get(rank, -1), int(entry["step"]))
                 break
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 continue
     return min(newest.values()) if len(newest) == world else -1

@@ -21,7 +21,7 @@ def version(path: str) -> object:
         if path.endswith("/"):
             return set(os.listdir(path))
         found = posix.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return found.st_ino, stat.S_ISREG(found.st_mode) and (found.st_size, found.st_mtime_ns)
 

@@ -93,7 +93,7 @@ class ImportHooks:
             if level:
                 name = importlib.util.resolve_name("." * level + name, namespace["__package__"])
             names = [name + "", *(f"{name}.{member}" for member in members or ())]
-        except (ImportError, KeyError, TypeError):
+        except ImportError, KeyError, TypeError:
             return  # the import itself reports what is wrong
         self._notify(lambda observer: observer.on_request(names, caller))
 

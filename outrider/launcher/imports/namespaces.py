@@ -54,7 +54,7 @@ class Namespaces:
             name
             for name, (namespace, copy) in self._copies.items()
             if len(namespace) != len(copy)
-            or not all(map(operator.is_, list(namespace.values()), copy.values()))
+            or not all(map(operator.is_, list(namespace.values()), copy.values(), strict=False))
         ]
 
 

@@ -111,7 +111,7 @@ def _gpu_allocations() -> int:
 def _setting(torch: Any, function: str) -> object:
     try:
         return getattr(torch._C, function)()
-    except (AttributeError, RuntimeError):  # another version; or both ways to set TF32 were used
+    except AttributeError, RuntimeError:  # another version; or both ways to set TF32 were used
         return None
 
 

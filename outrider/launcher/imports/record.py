@@ -71,7 +71,7 @@ class ImportRecord:
         """Return the record as one line."""
         return json.dumps(asdict(self)).encode() + b"\n"
 
-    def before_step(self, index: int, reason: str) -> "ImportRecord":
+    def before_step(self, index: int, reason: str) -> ImportRecord:
         """Return the record without a step and all later ones."""
         end = f"{self.steps[index].modules[0]} {reason}"
         return replace(self, steps=self.steps[:index], end=end)
@@ -82,7 +82,7 @@ class ImportRecord:
             file.write(self.encode())
 
     @classmethod
-    def decode(cls, lines: bytes) -> "ImportRecord":
+    def decode(cls, lines: bytes) -> ImportRecord:
         """Return the sum of all complete lines, up to the first that cannot be read."""
         whole = cls()
         with contextlib.suppress(ValueError, TypeError, KeyError):

@@ -234,13 +234,13 @@ class _Entry:
     collectives: int | None
     transfers: int | None
 
-    def includes(self, earlier: "_Entry") -> bool:
+    def includes(self, earlier: _Entry) -> bool:
         """Return whether an entry that precedes this end of a batch belongs to the batch."""
         if earlier.transfers != self.transfers or earlier.call.op.endswith(_BATCH):
             return False
         return self.call.op == _BATCH if earlier.call.p2p else earlier.call.seq == self.collectives
 
-    def ends_transfers(self, previous: "_Entry | None") -> bool:
+    def ends_transfers(self, previous: _Entry | None) -> bool:
         """Return whether this ends a batch of sends and receives alone."""
         if self.call.op != _BATCH:
             return False

@@ -122,6 +122,6 @@ def _parse_labels(block: str) -> dict[str, str]:
     try:
         for family in text_string_to_metric_families(f"x{block} 1\n"):
             return dict(family.samples[0].labels)
-    except (ValueError, IndexError, KeyError, TypeError):
+    except ValueError, IndexError, KeyError, TypeError:
         pass
     raise BadSampleError(block[:80])

@@ -317,7 +317,7 @@ def _journal_json(line: str, user_records: bool) -> KernelRecord | None:
     """
     try:
         entry = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(entry, dict) or entry.get("_TRANSPORT", "kernel") != "kernel":
         return None

@@ -219,7 +219,7 @@ def _parse_json(text: str) -> list[RasPoll]:
             break
         try:
             raw, end = decoder.raw_decode(text, at)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             break
         if isinstance(raw, dict):
             polls.append(_make_poll(raw, text.count("\n", 0, at) + 1))

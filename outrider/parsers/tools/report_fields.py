@@ -333,7 +333,7 @@ def _read_dcgm(text: str) -> Iterator[Field]:
         raise
     except RecursionError:
         raise ReportError(TOO_DEEP) from None
-    except (ValueError, LookupError, AttributeError, TypeError):
+    except ValueError, LookupError, AttributeError, TypeError:
         raise ReportError("its JSON is cut off, or not that of `dcgmi diag -j`") from None
 
 

@@ -79,7 +79,7 @@ def _from_json(text: str) -> tuple[list[RocmReading], set[int]]:
     start = text.index("{")
     try:
         cards, end = json.JSONDecoder().raw_decode(text, start)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return [], set()
     own = range(text.count("\n", 0, start) + 1, text.count("\n", 0, end) + 2)
     readings = [

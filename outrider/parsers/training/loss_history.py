@@ -122,7 +122,7 @@ def _begins_table(lines: list[str]) -> bool:
         step, runs = _read_header(header)
         rows = rows[1:] if len(rows) > 1 and _is_units_row(rows[0], header) else rows
         return bool(runs) and all(row == header or _number(row[step]) is not None for row in rows)
-    except (csv.Error, ValueError, IndexError):
+    except csv.Error, ValueError, IndexError:
         return False
 
 

@@ -54,7 +54,7 @@ def read_scalars(content: bytes) -> Iterator[Scalar]:
             if at > len(view):
                 raise ValueError
             yield from _scalars(view[start : start + size], number)
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             raise ValueError(f"event {number} is damaged") from None
 
 

@@ -123,7 +123,7 @@ class RaisedException:
     type: str = ""
     message: str = ""
     is_passed_on: bool = False
-    root: "RaisedException | None" = None
+    root: RaisedException | None = None
 
 
 @dataclass(slots=True)

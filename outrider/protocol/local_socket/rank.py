@@ -118,7 +118,7 @@ class Rejection:
     error: str = "the agent refused"
 
     @classmethod
-    def of_user(cls, uid: int) -> "Rejection":
+    def of_user(cls, uid: int) -> Rejection:
         """Return the reply to a user who may not connect."""
         return cls(error=f"user {uid} is not in [agent] users: ask the cluster's administrator")
 

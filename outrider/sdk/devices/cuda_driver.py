@@ -42,5 +42,5 @@ def driver_of(device: Any) -> CudaDriver | None:
         return None
     try:
         return CudaDriver()
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None

@@ -40,7 +40,7 @@ _MODULE_CALLS: Final = ("Event", "Stream", "current_stream", "device", "stream")
 class StreamEvents:
     """An event in a stream of each device. No device is queried while a graph is captured."""
 
-    def __init__(self, events: Iterable[tuple["_CopyStream", Any]]) -> None:
+    def __init__(self, events: Iterable[tuple[_CopyStream, Any]]) -> None:
         self._events = list(events)
         self._has_passed = not self._events
 
@@ -63,7 +63,7 @@ class StreamEvents:
             time.sleep(max(_PAUSE_SECONDS[0], min(waited / 10, _PAUSE_SECONDS[1])))
         return True
 
-    def seconds_since(self, earlier: "StreamEvents") -> float:
+    def seconds_since(self, earlier: StreamEvents) -> float:
         """Return the devices' longest time between two events that have passed; NaN: unknown."""
         # A kind of device need not be able to time its events.
         with graph_captures.held_off() as is_free, contextlib.suppress(RuntimeError, ValueError):
@@ -254,7 +254,7 @@ class StreamDevice:
         """Ask for the properties of a device that has a context already."""
         try:
             text = str(self._module.get_device_properties(self.first.index).uuid)
-        except (AttributeError, RuntimeError):
+        except AttributeError, RuntimeError:
             return None
         return text if text.startswith(("GPU-", "MIG-")) else f"GPU-{text}"
 

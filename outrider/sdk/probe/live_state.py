@@ -215,7 +215,7 @@ def _children(module: Any) -> dict[str, Any]:
     return {key: child for key, child in children.items() if child is not None}
 
 
-def _search(groups: Iterable[list[_Found]], state: "_State") -> list[_Found]:
+def _search(groups: Iterable[list[_Found]], state: _State) -> list[_Found]:
     """Return each object once, under the name with the fewest attributes in its first group."""
     found: dict[int, _Found] = {}
     for number, roots in enumerate(groups):

@@ -220,7 +220,7 @@ class MemoryFinder:
             if (facts["step"], facts["rank"]) != (copy.step, self._identity.rank):
                 return False
             why = why_not_finite(facts, copy.shard, moments=True)
-        except (RestoreError, ValueError, KeyError):
+        except RestoreError, ValueError, KeyError:
             why = "it is not a shard"
         if why is not None:
             warn_once(why, f"copy of step {copy.step} skipped: {why}")

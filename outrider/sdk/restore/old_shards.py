@@ -61,7 +61,7 @@ class OldShard:
         parts: the dict that stands for each part of a sharded tensor, by name.
     """
 
-    def __init__(self, data: memoryview, base: "OldShard | None") -> None:
+    def __init__(self, data: memoryview, base: OldShard | None) -> None:
         self._data = data
         self._base = base
         self._header = read_header(data, "shard")
@@ -70,7 +70,7 @@ class OldShard:
         self.tree: StateDict = (base.tree if base else {}) | table["tree"]
         self.parts = {name: mark for name, mark in named_tensors(self.tree) if "$part" in mark}
 
-    def holder_of(self, name: str) -> "OldShard":
+    def holder_of(self, name: str) -> OldShard:
         """Return the shard in whose file a tensor is: this one or its base."""
         return self if self._base is None or name in self._header.tensors else self._base
 

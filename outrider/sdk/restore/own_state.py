@@ -81,7 +81,7 @@ def recorded_end(step: int, contents: ShardContents, states: RankStates) -> Step
     own = states.find(step, facts.get("held", {}), facts.get("timeline", 0))
     try:
         end: StepEndState = thaw(own.get("end") or tensor_bytes(tree["loop"]["end"]))
-    except (KeyError, ValueError):  # `find_own_state` reports the damage
+    except KeyError, ValueError:  # `find_own_state` reports the damage
         return {}
     return end
 

@@ -711,5 +711,5 @@ def _short(data: Any) -> Any:
     """Return the data's position if it is plain and short, else None."""
     try:
         return data if len(json.dumps(data)) <= _DATA_TEXT_MAX else None
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None

@@ -418,7 +418,7 @@ def _prune(request: WriteRequest) -> None:
             step=request.label.step,
             timeline=spec.timeline,
         )
-    except (OSError, SnapshotError):
+    except OSError, SnapshotError:
         return
 
 

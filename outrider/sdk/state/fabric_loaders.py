@@ -13,7 +13,7 @@ import weakref
 from typing import Any, Final
 
 _INSTALLED: Final = re.compile(r"-packages/|/lib/python\d|^<frozen")
-_wrappers: "weakref.WeakKeyDictionary[Any, weakref.ref[Any]]" = weakref.WeakKeyDictionary()
+_wrappers: weakref.WeakKeyDictionary[Any, weakref.ref[Any]] = weakref.WeakKeyDictionary()
 
 
 def unwrapped_loader(data: Any) -> Any:
@@ -49,7 +49,7 @@ def loop_begins_at_zero() -> bool:
             continue
         try:
             tree = ast.parse("".join(linecache.getlines(code.co_filename)))
-        except (SyntaxError, ValueError):  # the file has been edited since
+        except SyntaxError, ValueError:  # the file has been edited since
             continue
         for loop in (node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While)):
             if code.co_firstlineno <= loop.lineno <= line <= (loop.end_lineno or 0):

@@ -36,7 +36,7 @@ class InnerAttribute(NamedTuple):
     """An attribute of a module or an optimizer, and the expression that names it."""
 
     name: str
-    owner: "weakref.ref[Any]"
+    owner: weakref.ref[Any]
     key: str
     is_buffer: bool
 

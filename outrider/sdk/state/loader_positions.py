@@ -201,5 +201,5 @@ def length_of(loader: Any) -> int | None:
     """Return the batches in a pass; None: the loader has no length, as a stream."""
     try:
         return len(loader)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return None

@@ -187,7 +187,7 @@ def _as_saved(loaded: Any, saved: Any) -> Any:
     if isinstance(loaded, dict) and isinstance(saved, dict):
         loaded.update({key: _as_saved(loaded[key], saved[key]) for key in loaded if key in saved})
     elif type(loaded) is type(saved) in (list, tuple) and len(loaded) == len(saved):
-        return type(loaded)(map(_as_saved, loaded, saved))
+        return type(loaded)(map(_as_saved, loaded, saved, strict=False))
     return saved if type(loaded) is type(saved) is str else loaded
 
 

@@ -131,7 +131,7 @@ def _restored(live: Any, saved: Any) -> Any:
             live[key] = saved_value
         return live
     if is_alike and isinstance(live, list | tuple):
-        merged = [*map(_restored, live, saved), *saved[len(live) :]]
+        merged = [*map(_restored, live, saved, strict=False), *saved[len(live) :]]
         if isinstance(live, list):
             live[:] = merged
             return live

@@ -236,7 +236,7 @@ def attributes_of(value: object) -> dict[str, Any]:
     """Return an object's instance dictionary, without calling any of its code."""
     try:
         return dict(object.__getattribute__(value, "__dict__"))
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         return {}
 
 

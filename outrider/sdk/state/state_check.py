@@ -294,6 +294,6 @@ class ReplicaCheck(threading.Thread):
             if found != self._holders:
                 self._record_size(found.why_fixed_size)
                 replicas.write_holders(self._folder, found)
-        except (UnknownReplicaError, OSError):
+        except UnknownReplicaError, OSError:
             return self._holders
         return found

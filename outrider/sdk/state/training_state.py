@@ -59,7 +59,7 @@ class BufferCopies:
     """
 
     def __init__(
-        self, buffers: Iterable[tuple[Any, str]], earlier: "BufferCopies | None" = None
+        self, buffers: Iterable[tuple[Any, str]], earlier: BufferCopies | None = None
     ) -> None:
         self._first_step: int = earlier._first_step + earlier._steps + 1 if earlier else 0
         self._buffers = list(buffers)
@@ -390,7 +390,14 @@ class TrainingState:
         """Return whether a module holds another tensor or submodule than was listed."""
         tables, keys, members = self._members or ((), (), ())
         try:
-            return any(map(operator.is_not, map(operator.getitem, tables, keys), members))
+            return any(
+                map(
+                    operator.is_not,
+                    map(operator.getitem, tables, keys, strict=False),
+                    members,
+                    strict=False,
+                )
+            )
         except KeyError:
             return True
 

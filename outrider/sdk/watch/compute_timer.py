@@ -48,7 +48,7 @@ _DTENSOR_COLLECTIVES: Final = (
 _Time = StreamEvents | float
 _Hook = Callable[["ComputeTimer", Any], None]
 #: Gets the calls of the replaced methods: that of the run which began to train last.
-_active: "ComputeTimer | None" = None
+_active: ComputeTimer | None = None
 
 
 class _Part(NamedTuple):

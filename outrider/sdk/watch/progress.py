@@ -9,7 +9,6 @@ import mmap
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from outrider.protocol import cells, progress_page
@@ -41,8 +40,8 @@ class Boundary(NamedTuple):
     step: int = -1
     data: Any = None
     epoch: int | None = None
-    small: SmallValues = MappingProxyType({})
-    parts: Mapping[str, bytes] = MappingProxyType({})
+    small: SmallValues = frozendict()
+    parts: Mapping[str, bytes] = frozendict()
     loss: float | None = None
     losses: tuple[float, ...] = ()
     stamp: StateStamp | None = None
@@ -272,7 +271,7 @@ def to_number(name: str, value: Any) -> float | None:
         return None
     try:
         return float(value.detach() if hasattr(value, "detach") else value)
-    except (TypeError, ValueError, RuntimeError, OverflowError):
+    except TypeError, ValueError, RuntimeError, OverflowError:
         warn_once(
             f"figure {name}",
             f"step.report({name}=..): ignored: a {type(value).__name__} is not a single number",

@@ -29,17 +29,17 @@ class Recorder:
         self._counts = {"collective_seq_id": 0, "p2p_seq_id": 0}
         self._status = dict.fromkeys(("enqueued", "started", "completed"), -1)
 
-    def collective(self, state: str = "completed", name: str = "all_reduce") -> "Recorder":
+    def collective(self, state: str = "completed", name: str = "all_reduce") -> Recorder:
         self._counts["collective_seq_id"] += 1
         if name == "ALLGATHER_coalesced":
             self._add("_broadcast_oop")
         return self._work(name, state, "collective_seq_id")
 
-    def single(self, peer: int, state: str = "completed") -> "Recorder":
+    def single(self, peer: int, state: str = "completed") -> Recorder:
         self._counts["p2p_seq_id"] += 1
         return self._work(f"recv {self._rank}<-{peer}", state, "p2p_seq_id")
 
-    def batch(self, *peers: int, state: str = "completed", reduces: bool = False) -> "Recorder":
+    def batch(self, *peers: int, state: str = "completed", reduces: bool = False) -> Recorder:
         self._counts["p2p_seq_id"] += 1
         for peer in peers:
             self._add(f"send {self._rank}->{peer}")
@@ -47,7 +47,7 @@ class Recorder:
         self._counts["collective_seq_id"] += reduces
         return self._work("coalesced", state, "p2p_seq_id")
 
-    def _work(self, name: str, state: str, counter: str) -> "Recorder":
+    def _work(self, name: str, state: str, counter: str) -> Recorder:
         if state == "started" and not self._timing:
             state = "scheduled"
         self._add(name, state)

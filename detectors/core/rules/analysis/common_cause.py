@@ -7,8 +7,6 @@ client that is still served, from a cache or by another server, does not clear a
 most others wait.) Counting is one `bincount` over the rows of the failing parts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -152,7 +152,7 @@ class _Card:
         """Return whether the GPU computes, so that its clock can be compared."""
         return self.clock is not None and (self.util or 0.0) >= BUSY
 
-    def has_load_of(self, other: "_Card") -> bool:
+    def has_load_of(self, other: _Card) -> bool:
         """Return whether its workload may be as heavy as another GPU's, by the power they draw."""
         if self.watts is None or other.watts is None:
             return True

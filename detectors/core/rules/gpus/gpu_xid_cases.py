@@ -128,7 +128,7 @@ class CodeCase:
             return known
         return None
 
-    def absorb(self, other: "CodeCase") -> None:
+    def absorb(self, other: CodeCase) -> None:
         """Take in lines that were reported just before their cause."""
         for key, line in other.lines.items():
             line.role = "consequence"

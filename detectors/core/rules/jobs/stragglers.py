@@ -13,7 +13,7 @@ from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from operator import add
 from statistics import median, median_high, median_low
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from detectors.core.cluster.engine_memory import EngineMemory
 from detectors.core.cluster.state import JobState
@@ -39,10 +39,8 @@ NODES_MAX = 4
 #: A stage is uneven if its ranks work so many times as long as those of the median stage.
 UNEVEN_RATIO = 1.25
 
-T = TypeVar("T", bound=Hashable)
 
-
-class Persistence(Generic[T]):
+class Persistence[T: Hashable]:
     """Finds the ranks, or nodes, that are slow more often than chance explains.
 
     Each has a cumulative sum (Page, 1954) of the log odds of "slow in five of six steps" against
@@ -244,7 +242,7 @@ class StragglerRule:
             return
         seconds: Iterable[float] = per_rank.pace_s or per_rank.step_s
         if per_rank.data_s and not per_rank.pace_s and self.thresholds.sees_jobs:
-            seconds = map(add, seconds, per_rank.data_s)
+            seconds = map(add, seconds, per_rank.data_s, strict=False)
         timing.seconds = max((timing.seconds, *seconds))
         timing.compute.update(zip(steps.ranks, per_rank.compute_s, strict=False))
         if per_rank.stage:
