@@ -54,7 +54,7 @@ def main() -> int:
             plan=RunOptions(),
         )
         copier = StepCopier(run.copier, run._parts.training.budget)
-        copier.start()
+        copier.thread.start()
         run._parts.redundancy.step_copier = copier
         held, step_time = train(run, model, optimizer, steps)
         newest = run.copier.newest()

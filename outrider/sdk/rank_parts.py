@@ -277,11 +277,11 @@ class RankParts:
         try:
             self.redundancy.start()
             if self.saving.archiver is not None:
-                self.saving.archiver.start()
+                self.saving.archiver.thread.start()
             if self.folder is not None:
-                self.folder.recorder.start()
+                self.folder.recorder.thread.start()
                 self.redundancy.copy_until_compared(differ=False)
-            self.watching.side.start()
+            self.watching.side.thread.start()
         except RuntimeError as error:  # the process may not start more threads
             self.watching.sigterm.uninstall()
             warn_once("side", f"this rank is neither watched nor saved: {error}")

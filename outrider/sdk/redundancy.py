@@ -84,7 +84,7 @@ class Redundancy:
                 plan=self._periodic.plan,
                 node_files=self._node_files,
             )
-            self._replica_check.start()
+            self._replica_check.thread.start()
 
     def before_optimizer(self) -> None:
         """Wait for the last step's copy, or after a restore for the memory of the first one."""
@@ -129,7 +129,9 @@ class Redundancy:
         """Wait after `close` until this rank's last record is written: a snapshot needs it."""
         if (check := self._replica_check) is not None:
             gathering_seconds = max(0.0, check.gathers_until - time.monotonic())
-            self._writer.join(check, gathering_seconds + self._options.limits.patience_seconds)
+            self._writer.join(
+                check.thread, gathering_seconds + self._options.limits.patience_seconds
+            )
 
     def _info(self) -> RankInfo:
         copier = self.step_copier
@@ -198,7 +200,7 @@ class Redundancy:
         copier = self.step_copier
         if needed and copier is None and not (self.is_closed or self._copier.not_saved):
             copier = StepCopier(self._copier, self._budget)
-            copier.start()
+            copier.thread.start()
             self.had_step_copier = True
             self.step_copier = copier
         elif not needed and copier is not None:

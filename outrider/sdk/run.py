@@ -293,7 +293,7 @@ class Run:
         finished = (finished or self._ran_to_end) and not failed
         if self._folder is not None:
             self._folder.recorder.end(finished=finished)
-            self.writer.join(self._folder.recorder, limits.publish_seconds)
+            self.writer.join(self._folder.recorder.thread, limits.publish_seconds)
         self._parts.redundancy.wait_for_records()
         self._side.stop("exception" if failed else "end", limits.publish_seconds)
         self.writer.wait_for_torch()
@@ -305,7 +305,7 @@ class Run:
             is_saved = self._step_to_write is None or self.writer.has_committed(self._step_to_write)
             self._folder.states.close(remove=finished and is_saved)
             self._folder.release()
-        self._parts.watching.sigterm.uninstall(still_read=self._side.is_alive())
+        self._parts.watching.sigterm.uninstall(still_read=self._side.thread.is_alive())
 
     def save_last_step(self) -> None:
         """Have the last step written, once, as the run ends. For the training thread."""
@@ -397,7 +397,7 @@ class Run:
             self._side.wake.set()
             limits = self.plan.limits
             deadline = time.monotonic() + limits.hold_seconds + 3 * limits.publish_seconds
-            while self._side.is_alive() and (
+            while self._side.thread.is_alive() and (
                 time.monotonic() < deadline or self.writer.progressing()
             ):
                 if self._progress.released.wait(0.1):

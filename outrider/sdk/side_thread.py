@@ -34,6 +34,7 @@ from outrider.sdk.save.steps_at_risk import NewestSteps, StepsAtRisk, steps_at_r
 from outrider.sdk.settings import why_not_writable
 from outrider.sdk.watch.failures import PeerTimeout, SigtermListener, StallDetector
 from outrider.snapshots.errors import SnapshotError
+from outrider.system.threads import checked_thread
 
 #: Exit codes of a process that the side thread ends.
 EXIT_ORDERED: Final = 75  # EX_TEMPFAIL of sysexits.h: try again
@@ -53,7 +54,7 @@ _SIGTERM_IGNORED_SECONDS: Final = 60.0
 _ALERT_SECONDS: Final = 60.0
 
 
-class SideThread(threading.Thread):
+class SideThread:
     """Does a rank's work that cannot wait for the training thread.
 
     Args:
@@ -76,7 +77,7 @@ class SideThread(threading.Thread):
         gpu_uuid: str | None = None,
         is_uploading: Callable[[], bool] = bool,
     ) -> None:
-        super().__init__(name="outrider-side", daemon=True)
+        self.thread = checked_thread("side", self.run)
         self._context = context
         self._is_uploading = is_uploading
         self._identity = context.identity
@@ -204,8 +205,8 @@ class SideThread(threading.Thread):
         self._exit_reason = farewell
         self._stop_at = time.monotonic()
         self.wake.set()
-        if self.ident is not None:
-            self._writer.join(self, seconds)
+        if self.thread.ident is not None:
+            self._writer.join(self.thread, seconds)
 
     def run(self) -> None:
         """Check until the process ends or `stop` is called."""
@@ -534,7 +535,7 @@ class SideThread(threading.Thread):
         self._situation = "leaving"
         self._send_last_events()
         # In a thread, because the training thread may hold the locks of the streams.
-        flush = threading.Thread(target=_flush_output, daemon=True)
+        flush = checked_thread("flush", _flush_output)
         flush.start()
         flush.join(_LAST_EVENTS_SECONDS)
         self._end_process(code)

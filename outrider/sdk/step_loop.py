@@ -137,7 +137,7 @@ class StepLoop:
                 self.publish_state("periodic")
             if self._progress.ending:  # another step would only be lost
                 self._saving.writer.join(
-                    self._watching.side, 2 * self._options.limits.publish_seconds
+                    self._watching.side.thread, 2 * self._options.limits.publish_seconds
                 )
             now = time.monotonic_ns()
             if not self._progress.training:

@@ -20,6 +20,7 @@ from typing import Final
 
 from outrider.snapshots.fence import DAMAGE_ERRORS
 from outrider.system.atomic_files import replace_file
+from outrider.system.threads import checked_thread
 
 FORMAT: Final = 1
 WRITER: Final = ".writer.json"
@@ -85,7 +86,7 @@ class WriterClaim:
         """Claim the folder; return why this job must not write it, or else empty."""
         self._conflict = ""
         self._decided.clear()
-        self._thread = threading.Thread(target=self._run, name="outrider-claim", daemon=True)
+        self._thread = checked_thread("claim", self._run)
         with contextlib.suppress(RuntimeError):  # the process may not start more threads
             self._thread.start()
             self._decided.wait(3 * RENEW_SECONDS + STORAGE_SECONDS)

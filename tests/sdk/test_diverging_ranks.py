@@ -127,7 +127,7 @@ def test_the_last_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_pa
             run.close()
         dist.barrier()
         run.close()
-        until(lambda: not run._parts.redundancy._replica_check.is_alive())
+        until(lambda: not run._parts.redundancy._replica_check.thread.is_alive())
         dist.barrier()
 
     limits = replace(LONG, patience_seconds=1.0) if late else LONG

@@ -86,7 +86,7 @@ def save_and_restore(folder, *, differ, early=()):
         dist.barrier()
         if is_early:
             run.close()
-            until(lambda: not run._parts.redundancy._replica_check.is_alive(), 100)
+            until(lambda: not run._parts.redundancy._replica_check.thread.is_alive(), 100)
         dist.barrier()
         run.close()
         record(state(run, model))

@@ -760,7 +760,7 @@ def test_an_unresponsive_agent_does_not_delay_close(job, tmp_path, monkeypatch):
         script.train(2)
         script.run._side.notify_snapshot("begin", 1)
         script.run.close()
-        assert not script.run._side.is_alive()
+        assert not script.run._side.thread.is_alive()
 
 
 def test_saves_every_few_seconds(job, agent, tmp_path):

@@ -467,7 +467,7 @@ def test_reads_no_file_that_the_script_opens_after_close(attach, tmp_path):
     train(run, model, optimizer, steps=2)
     assert run.writer.busy()
     run.close()
-    assert run._side.is_alive(), "the test needs a side thread that is still alive"
+    assert run._side.thread.is_alive(), "the test needs a side thread that is still alive"
     text = tmp_path / "text"
     text.write_text("x" * 100)
     with contextlib.ExitStack() as opened:

@@ -8,12 +8,12 @@ no device-neutral call that pins existing memory.
 import ctypes
 import mmap
 import queue
-import threading
 import weakref
 from typing import Any, Final
 
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices import graph_captures
+from outrider.system.threads import checked_thread
 
 #: Copies continue without pinned memory if pinning takes longer: it may wait for a hung device.
 _PIN_SECONDS_MAX: Final = 30.0
@@ -38,9 +38,7 @@ class Pinning:
         self._answer: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._dropped: queue.SimpleQueue[None] = queue.SimpleQueue()
         weakref.finalize(area, self._dropped.put, None).atexit = False
-        self._thread = threading.Thread(
-            target=self._keep_pinned, args=(area.memory,), name="outrider-pinned", daemon=True
-        )
+        self._thread = checked_thread("pinned", self._keep_pinned, area.memory)
         self._thread.start()
         try:
             self.failure = self._answer.get(timeout=_PIN_SECONDS_MAX)

@@ -7,7 +7,6 @@ On each node one rank polls for that mark, and the others look when it has stopp
 
 import collections
 import contextlib
-import threading
 import time
 from pathlib import Path
 from typing import Final
@@ -21,6 +20,7 @@ from outrider.snapshots.layout import ARCHIVING, job_folder, step_name, timeline
 from outrider.snapshots.node_poller import NodePoller, folder_topic
 from outrider.snapshots.restore import read_set
 from outrider.snapshots.rollback import read_rollbacks
+from outrider.system.threads import checked_thread
 
 _POLL_SECONDS: Final = 0.5
 _WAITING_MAX: Final = 8
@@ -28,11 +28,11 @@ _WAITING_MAX: Final = 8
 _SHARD_TIMEOUT_SECONDS: Final = 600.0
 
 
-class Archiver(threading.Thread):
+class Archiver:
     """One rank's uploads."""
 
     def __init__(self, context: RankContext, root: Path) -> None:
-        super().__init__(name="outrider-archive", daemon=True)
+        self.thread = checked_thread("archive", self.run)
         self._context = context
         self._identity = context.identity
         self._root = root
@@ -53,13 +53,13 @@ class Archiver(threading.Thread):
 
     def is_busy(self) -> bool:
         """Return whether a snapshot that was offered has yet to be uploaded."""
-        return self.is_alive() and bool(self._waiting())
+        return self.thread.is_alive() and bool(self._waiting())
 
     def close(self, seconds: float) -> None:
         """End the thread after the newest snapshot; wait for it at most `seconds`."""
         self._closed = True
         if self._waiting():
-            self.join(seconds)
+            self.thread.join(seconds)
         if waiting := self._waiting():
             warn_once("archive end", f"step {waiting[0]} is not archived: the job ends before")
 

@@ -29,6 +29,7 @@ from outrider.snapshots.layout import next_loss_name
 from outrider.snapshots.node_files import Batch
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
 from outrider.snapshots.replicas import SnapshotSchedule
+from outrider.system.threads import checked_thread
 
 _NEVER: Final = sys.maxsize
 #: A periodic snapshot that is not complete after this time will not be: a rank is lost.
@@ -308,7 +309,7 @@ class PeriodicSnapshots:
         self._loss_path = None
         if path is not None and loss is not None:
             with contextlib.suppress(RuntimeError):  # no more threads
-                threading.Thread(target=self._write_loss, args=(path, loss), daemon=True).start()
+                checked_thread("loss", self._write_loss, path, loss).start()
 
     def _write_loss(self, path: Path, loss: float) -> None:
         self._context.writer.wait()  # it makes the folder, unless it refuses the state
@@ -349,7 +350,7 @@ class PeriodicSnapshots:
         if len(writers) > 1 and self._skip_note.acquire(blocking=False):
             spec = self._request(Label(half=0, step=step), writers, None).spec
             with contextlib.suppress(RuntimeError):  # no more threads
-                threading.Thread(target=self._note_skip, args=(spec, why), daemon=True).start()
+                checked_thread("skip", self._note_skip, spec, why).start()
 
     def _note_skip(self, spec: SnapshotSpec, why: str) -> None:
         """End the wait of the other writers, or they would skip the next snapshots in turn."""

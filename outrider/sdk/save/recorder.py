@@ -1,7 +1,6 @@
 """Write a rank's small files to the shared folder, in a thread: the storage may hang."""
 
 import queue
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +12,7 @@ from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.run_record import RunRecord, write_record
+from outrider.system.threads import checked_thread
 
 #: Interval at which slot 0 records the last finished step.
 RECORD_SECONDS: Final = 5.0
@@ -20,11 +20,11 @@ RECORD_SECONDS: Final = 5.0
 _TASKS_MAX: Final = 16
 
 
-class Recorder(threading.Thread):
+class Recorder:
     """Does tasks in their order, and keeps the run's record (`outrider.snapshots.run_record`)."""
 
     def __init__(self, context: RankContext, root: Path) -> None:
-        super().__init__(name="outrider-recorder", daemon=True)
+        self.thread = checked_thread("recorder", self.run)
         self._identity = context.identity
         self._root = root
         self._progress = context.progress

@@ -27,6 +27,7 @@ from outrider.sdk.log import info, warn_once
 from outrider.sdk.save.copier import Copier, UnverifiedStepError
 from outrider.snapshots import copy_intervals
 from outrider.snapshots.errors import SnapshotError
+from outrider.system.threads import checked_thread
 
 #: Longer than any copy takes.
 _CLOSE_SECONDS: Final = 60.0
@@ -45,7 +46,7 @@ class _Request(NamedTuple):
     copying: threading.Lock
 
 
-class StepCopier(threading.Thread):
+class StepCopier:
     """Copies of one rank's state after each step.
 
     Args:
@@ -58,7 +59,7 @@ class StepCopier(threading.Thread):
     """
 
     def __init__(self, copier: Copier, budget: overhead.OverheadBudget | None = None) -> None:
-        super().__init__(name="outrider-copier", daemon=True)
+        self.thread = checked_thread("copier", self.run)
         self._copier = copier
         self._budget = budget or overhead.OverheadBudget()
         self._device = copier.steps.device
@@ -168,7 +169,7 @@ class StepCopier(threading.Thread):
         """
         self._is_closing = True
         self._requests.put(None)
-        self.join(_CLOSE_SECONDS)
+        self.thread.join(_CLOSE_SECONDS)
 
     def run(self) -> None:
         """Make copies when they are requested."""

@@ -28,6 +28,7 @@ from outrider.snapshots.errors import (
 )
 from outrider.snapshots.layout import step_of
 from outrider.snapshots.manifest import ShardEntry
+from outrider.system.threads import checked_thread
 
 #: One periodic snapshot that hangs in storage, and an emergency snapshot beside it.
 _THREADS_MAX = 2
@@ -153,9 +154,7 @@ class SnapshotWriter:
             return False
         if (area := self._copier.pin_copy(request.label)) is None:
             return False
-        thread = threading.Thread(
-            target=self._run, args=(area, request), name="outrider-publish", daemon=True
-        )
+        thread = checked_thread("publish", self._run, area, request)
         self._computing.add(thread)
         thread.start()
         self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]

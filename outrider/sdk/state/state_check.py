@@ -12,7 +12,6 @@ import ctypes
 import hashlib
 import queue
 import secrets
-import threading
 import time
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
@@ -33,6 +32,7 @@ from outrider.snapshots.layout import first_run_of, job_folder
 from outrider.snapshots.node_files import Batch, CommonSnapshot, NodeFiles, Replace, final_batch
 from outrider.snapshots.replicas import shared_position
 from outrider.snapshots.shard import ShardLayout, lay_out
+from outrider.system.threads import checked_thread
 
 #: Wrappers that shard a module's parameters. Reading them gathers or moves parameters.
 _SHARDING_MODULES: Final = {
@@ -152,7 +152,7 @@ class StateHolders:
         return frozenset({self._slot} | (self.writers() - {self.replica()}))
 
 
-class ReplicaCheck(threading.Thread):
+class ReplicaCheck:
     """Records what this rank holds, and learns which ranks hold the same.
 
     Slot 0 compares the records of all ranks and writes the result, which the others read. Every
@@ -180,7 +180,7 @@ class ReplicaCheck(threading.Thread):
         plan: Callable[[replicas.SnapshotSchedule, float], replicas.SnapshotSchedule],
         node_files: NodeFiles,
     ) -> None:
-        super().__init__(name="outrider-replicas", daemon=True)
+        self.thread = checked_thread("replicas", self.run)
         self._identity = identity
         self._root = root
         self._folder = job_folder(root, identity.job)

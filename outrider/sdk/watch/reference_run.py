@@ -3,11 +3,11 @@
 import bisect
 import contextlib
 import math
-import threading
 from pathlib import Path
 
 from outrider.errors import InputError
 from outrider.sdk.log import warn_once
+from outrider.system.threads import checked_thread
 
 
 class ReferenceRun:
@@ -24,7 +24,7 @@ class ReferenceRun:
     def loss_at(self, step: int) -> float:
         """Return the loss at a step, between its neighbours; 0: not known. Never waits."""
         if self._unread:
-            reader = threading.Thread(target=self._read, args=(self._unread,), daemon=True)
+            reader = checked_thread("reference", self._read, self._unread)
             self._unread = ""
             with contextlib.suppress(RuntimeError):  # no more threads
                 reader.start()

@@ -16,13 +16,13 @@ import select
 import signal
 import socket
 import sys
-import threading
 from types import FrameType
 from typing import Final
 
 from outrider.protocol.local_socket.rank import StackHello, encode
 from outrider.sdk.watch.compute_timer import device_position
 from outrider.system.safe_paths import check_listener
+from outrider.system.threads import checked_thread
 
 #: A process without a handler ignores it.
 SIGNAL: Final = signal.SIGURG
@@ -31,7 +31,7 @@ _FRAMES_MAX: Final = 100
 _LOADS: Final = ("LOAD_METHOD", "LOAD_ATTR", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_FAST", "LOAD_DEREF")
 
 
-class StackReporter(threading.Thread):
+class StackReporter:
     """Answers an agent's requests until it closes the connection.
 
     Args:
@@ -41,7 +41,7 @@ class StackReporter(threading.Thread):
     """
 
     def __init__(self, path: str, training_thread: int, hello: StackHello) -> None:
-        super().__init__(name="outrider-stack", daemon=True)
+        self.thread = checked_thread("stack", self.run)
         self._hello = encode(hello)
         self.path = path
         self.training_thread = training_thread
@@ -73,17 +73,21 @@ class StackReporter(threading.Thread):
                     connection.send(position.line().encode())
 
 
+#: By the path of the agent's socket.
+_reporters: dict[str, StackReporter] = {}
+
+
 def report_stacks(path: str, training_thread: int, hello: StackHello) -> None:
     """Answer the requests of the agent at `path` from now on; one thread serves the process."""
-    for thread in threading.enumerate():
-        if isinstance(thread, StackReporter) and thread.path == path:
-            thread.training_thread = training_thread
-            return
+    if (reporter := _reporters.get(path)) and reporter.thread.is_alive():
+        reporter.training_thread = training_thread
+        return
+    reporter = _reporters[path] = StackReporter(path, training_thread, hello)
     # It may start before the script, and would get the signals that the script blocks.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         with contextlib.suppress(RuntimeError):  # no thread can be started
-            StackReporter(path, training_thread, hello).start()
+            reporter.thread.start()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
