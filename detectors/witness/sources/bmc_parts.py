@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import aiohttp
 import msgspec
 
-from detectors.witness.sources.redfish import BMC_ERRORS, Collection, Link, RedfishClient, Resource
+from detectors.witness.sources.redfish import BMC_ERRORS, Collection, Link, RedfishClient
 from outrider.signals import SensorPart
 from outrider.system.clock import Clock
 
@@ -247,7 +247,7 @@ class BmcParts:
             path = page.next_page
         return list(dict.fromkeys(members))
 
-    async def _get(self, path: str, kind: type[Resource]) -> Resource:
+    async def _get[Resource](self, path: str, kind: type[Resource]) -> Resource:
         async with asyncio.timeout(ANSWER_SECONDS):
             resource = await self._client.get(self._node, path, kind)
         self._has_answered = True
