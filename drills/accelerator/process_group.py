@@ -32,6 +32,8 @@ def register(make_transport: MakeTransport = dist.ProcessGroupGloo) -> None:
     for name, types in ((BACKEND, [DEVICE_TYPE]), (BACKEND_WITH_CPU, [DEVICE_TYPE, "cpu"])):
         make = functools.partial(SimulatedGroup, make_transport, name)
         dist.Backend.register_backend(name, make, devices=types)
+        # torch's hook for the flight recorder needs a C++ backend, which a Python group lacks.
+        dist.distributed_c10d._FR_SELF_RECORDING_BACKENDS.add(name)
 
 
 class _DeviceWork(dist.Work):  # type: ignore[misc]
