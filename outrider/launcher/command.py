@@ -44,11 +44,14 @@ if TYPE_CHECKING:
 
 #: How long the name of the first node may take to resolve, seconds.
 NAME_SECONDS: Final = 300.0
-#: Options of torchrun for its own parts, with the values that ask for what the launcher does.
+#: Options of torchrun for its own parts -> the values that ask for what the launcher does, and
+#: why it cannot take another.
 BUILT_IN: Final = {
-    "--rdzv-backend": ("static", "c10d"),
-    "--event-log-handler": ("null",),
-    "--logs-specs": ("default",),
+    "--rdzv-backend": (("static", "c10d"), "the launchers have their own rendezvous"),
+    "--event-log-handler": (("null",), "the launcher produces none of torchrun's events"),
+    "--logs-specs": (("default",), "the launcher writes the ranks' logs itself, see --log-dir"),
+    "--print-completion": ((), "it prints a completion script for torchrun"),
+    "--virtual-local-rank": ((), "Outrider tells a node's ranks and GPUs apart by LOCAL_RANK"),
 }
 #: Key of `--rdzv-conf` -> field of `JobPlan`.
 RENDEZVOUS: Final = {
@@ -60,6 +63,7 @@ RENDEZVOUS: Final = {
 PASSED_ON: Final = (
     *("role", "numa_binding", "rdzv_conf", "signals_to_handle", "redirects", "tee"),
     *("local_ranks_filter", "duplicate_stdout_filters", "duplicate_stderr_filters"),
+    "log_line_prefix_template",
 )
 #: What `--preload torch` loads. The first optimizer imports `torch._dynamo`.
 TORCH: Final = (
@@ -172,22 +176,24 @@ def _option[Function: Callable[..., Any]](
 
 
 def _built_in_options[Function: Callable[..., Any]](function: Function) -> Function:
-    def check(_context: click.Context, option: click.Parameter, text: str | None) -> None:
-        if text and text not in BUILT_IN[option.opts[0]]:
-            _decline(f"{option.opts[0]} {text} is not supported")
+    def check(_context: click.Context, option: click.Parameter, given: str | bool | None) -> None:
+        accepted, reason = BUILT_IN[option.opts[0]]
+        if given and given not in accepted:
+            advice = f"use {' or '.join(accepted)}" if accepted else "leave it out"
+            subject = f"{given} is" if accepted else "is"
+            raise InputError(
+                f"{subject} not supported, because {reason}; {advice}", key=option.opts[0]
+            )
 
     for name in BUILT_IN:
-        function = _option(name, hidden=True, expose_value=False, callback=check)(function)
+        is_flag = name == "--virtual-local-rank"
+        add = _option(name, is_flag=is_flag, hidden=True, expose_value=False, callback=check)
+        function = add(function)
     return function
 
 
 def _say(text: str) -> None:
     click.echo(f"outrider: {text}", err=True)
-
-
-def _decline(reason: str) -> None:
-    """Refuse an option but not the job: earlier releases have run commands that contain it."""
-    _say(f"warning: {reason}; the job runs without it")
 
 
 class Arguments(TypedDict):
@@ -215,6 +221,7 @@ class Arguments(TypedDict):
     log_dir: Path | None
     no_hooks: bool
     no_prefix: bool
+    log_line_prefix_template: str
     status_file: Path | None
     redirects: str
     tee: str
@@ -325,6 +332,14 @@ class Arguments(TypedDict):
 )
 @_option("--tee", "-t", default="0", hidden=True)
 @_option("--no-prefix", is_flag=True, help="Print the output of ranks unchanged, without a prefix.")
+@_option(
+    "--log-line-prefix-template",
+    envvar=["PET_LOG_LINE_PREFIX_TEMPLATE", "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"],
+    default="",
+    metavar="TEMPLATE",
+    help="Prefix of each line of output, with ${rank}, ${local_rank}, ${role_name} and "
+    "${hostname}. Default: '[rank${rank}] ' if the job has several ranks.",
+)
 @_option("--local-ranks-filter", help="Show the output of these local ranks only, such as 0,1.")
 @_option(
     "--shutdown-timeout",
@@ -349,6 +364,7 @@ class Arguments(TypedDict):
 @_option("--duplicate-stdout-filters", default="", hidden=True)
 @_option("--duplicate-stderr-filters", default="", hidden=True)
 @_option("--monitor-interval", hidden=True, expose_value=False)  # an exit is seen at once
+@_option("--exit-barrier-timeout", hidden=True, expose_value=False)  # all wait for the job's end
 @_built_in_options
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
@@ -415,7 +431,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> LaunchOptions
     if given["run_path"]:
         kind = "script"
         if given["start_method"] != "spawn":  # torchrun uses it only with this option
-            _decline(f"--start-method {given['start_method']} is not supported")
+            raise InputError("must be spawn: each rank is a new interpreter", key="--start-method")
     script = Path(given["script"])
     if kind == "script" and not script.is_file():
         raise InputError("no such script", file=str(script))
@@ -480,6 +496,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> LaunchOptions
         arguments=[given["script"], *given["arguments"]],
         preload=_preload(given["preload"], kind),
         prefix=not given["no_prefix"],
+        prefix_template=given["log_line_prefix_template"],
         agent=default_socket(environment),
         # A rank may change its working directory before it attaches.
         snapshots=(root := environment.get("OUTRIDER_SNAPSHOTS", "")) and os.path.abspath(root),
@@ -494,7 +511,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> LaunchOptions
         signals=tuple(_signals(given["signals_to_handle"])),
         role=given["role"],
         passed_on={name.replace("_", "-"): given.get(name) or None for name in PASSED_ON},
-        cpus=numa_binding.cpus_of_ranks(binding, ranks, _decline) if binding else [],
+        cpus=numa_binding.cpus_of_ranks(binding, ranks) if binding else [],
         environment=own,
         secret_file=secret_file,
         given_secrets=secrets,
@@ -507,12 +524,15 @@ def _rendezvous_times(text: str) -> dict[str, Any]:
     times = {}
     for item in text.replace(" ", "").replace(",", " ").split():
         key, _, seconds = item.partition("=")
-        if key in RENDEZVOUS and seconds.isdecimal():
-            times[RENDEZVOUS[key]] = float(seconds)
-        elif key in RENDEZVOUS:
-            _decline(f"--rdzv-conf {item} is not a whole number of seconds")
-        else:
-            _decline(f"--rdzv-conf {key} is not one of {', '.join(RENDEZVOUS)}")
+        if key not in RENDEZVOUS:
+            raise InputError(
+                f"{key} is not supported, because the launchers have their own rendezvous; "
+                f"it takes {', '.join(RENDEZVOUS)}",
+                key="--rdzv-conf",
+            )
+        if not seconds.isdecimal():
+            raise InputError(f"{item} is not a whole number of seconds", key="--rdzv-conf")
+        times[RENDEZVOUS[key]] = float(seconds)
     return times
 
 
@@ -521,7 +541,9 @@ def _signals(text: str) -> Iterator[signal.Signals]:
         if name in signal.Signals.__members__.keys() - {"SIGKILL", "SIGSTOP", "SIGCHLD", "SIGCLD"}:
             yield signal.Signals[name]
         else:
-            _decline(f"--signals-to-handle {name} cannot be passed on")
+            raise InputError(
+                f"{name} is no signal that can be passed on", key="--signals-to-handle"
+            )
 
 
 def _words(text: str, key: str) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from string import Template
 from typing import Final, Literal
 
 from outrider.errors import InputError
@@ -56,6 +57,7 @@ class LaunchOptions:
         request_spare: command that has a script on its standard input run on one more node.
         join: launchers of the running job that this one is a spare for.
         prefix: each line of output begins with its rank, if the job has several.
+        prefix_template: of torchrun, for another prefix; empty: none is given.
         watched_config: configuration of the site that `--watch` started; None: there is none.
         secret_file: an absolute path, `AUTO` or `NONE`; empty: not given.
         given_secrets: the content of that file.
@@ -90,12 +92,20 @@ class LaunchOptions:
     request_spare: tuple[str, ...] = ()
     join: tuple[tuple[str, int], ...] = ()
     prefix: bool = True
+    prefix_template: str = ""
     watched_config: Path | None = None
     secret_file: str = ""
     given_secrets: tuple[bytes, ...] = field(default=(), repr=False)
     task_variables: dict[str, str] = field(default_factory=dict)
     preflight_options: tuple[str, ...] | None = None
     preflight: Preflight = ""
+
+    def line_prefix(self, rank: int, local_rank: int, world: int) -> str:
+        """Return what the console shows before each line of a rank."""
+        template = self.prefix_template or ("[rank${rank}] " if world > 1 else "")
+        return Template(template if self.prefix else "").safe_substitute(
+            rank=rank, local_rank=local_rank, role_name=self.role, hostname=socket.gethostname()
+        )
 
 
 # --- nodes ---

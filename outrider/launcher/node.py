@@ -416,7 +416,7 @@ class Launcher:
                 rank.rank,
                 start.attempt,
                 alone=start.world == 1,
-                prefixed=options.prefix,
+                prefix=options.line_prefix(rank.rank, local_rank, start.world),
             )
             self._ranks[local_rank] = rank
             environment = rank_environment(options, start, index, local_rank)

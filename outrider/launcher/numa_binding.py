@@ -7,9 +7,9 @@ Source: torch/numa/binding.py.
 import json
 import subprocess
 import sys
-from collections.abc import Callable
 from typing import Final
 
+from outrider.errors import InputError
 from outrider.launcher.rank_start import INTERPRETER
 
 MODES: Final = ("node", "socket", "exclusive", "core-complex")
@@ -17,15 +17,16 @@ MODES: Final = ("node", "socket", "exclusive", "core-complex")
 ANSWER_SECONDS: Final = 600.0
 
 
-def cpus_of_ranks(mode: str, ranks: int, decline: Callable[[str], None]) -> list[list[int]]:
-    """Return the CPUs of each local rank; or none, after a call of `decline` with the reason."""
+def cpus_of_ranks(mode: str, ranks: int) -> list[list[int]]:
+    """Return the CPUs of each local rank. Raises InputError if torch finds none."""
     words = [*INTERPRETER, __name__, mode, str(ranks)]
     try:
         output = subprocess.check_output(words, stderr=subprocess.PIPE, timeout=ANSWER_SECONDS)
     except (subprocess.TimeoutExpired, subprocess.CalledProcessError) as error:
         reason = (error.stderr or b"no answer").decode(errors="replace").strip().rpartition("\n")[2]
-        decline(f"--numa-binding: torch finds no CPUs for the GPUs ({reason})")
-        return []
+        raise InputError(
+            f"torch finds no CPUs for the GPUs ({reason})", key="--numa-binding"
+        ) from None
     return list(json.loads(output.splitlines()[-1]))
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from outrider.errors import InputError
+from outrider.parsers.text.leak_reports import is_leak_report
 
 #: Last lines of a failed rank in the summary, and the bytes in which they are searched.
 LAST_LINES: Final = 20
@@ -102,27 +103,27 @@ class RankOutput:
         self._thread.start()
 
     def add(
-        self, local_rank: int, rank: int, attempt: int, *, alone: bool, prefixed: bool = True
+        self, local_rank: int, rank: int, attempt: int, *, alone: bool, prefix: str
     ) -> tuple[Path, Path]:
         """Prepare the files of a rank that starts.
 
         Args:
-            alone: the job has one rank: its output is shown as it is, without a prefix.
-            prefixed: False: the same for one of several ranks.
+            alone: the job has one rank, so half a line need not be held back.
+            prefix: shown before each line; empty: the output is shown as it is.
 
         Returns:
             The files for its standard output and its errors.
         """
         for stream in self._streams:
             stream.replaced = stream.replaced or stream.local_rank == local_rank
-        prefix = b"" if alone or not prefixed else f"[rank{rank}] ".encode()
+        tag = os.fsencode(prefix)
         paths = []
         for bit, name, sink in ((1, "out", sys.stdout.buffer), (2, "err", sys.stderr.buffer)):
             shown = self._shown is None or bool(self._shown[local_rank] & bit)
             path = self.folder / f"rank-{rank}.attempt-{attempt}.{name}"
             path.touch(mode=0o600)
             size = path.stat().st_size
-            stream = _Stream(local_rank, path, sink, prefix, shown, size, whole_lines=not alone)
+            stream = _Stream(local_rank, path, sink, tag, shown, size, whole_lines=not alone)
             stream.wanted = tuple(text.replace(b",,", b",") for text in self._filters[bit - 1])
             self._streams.append(stream)
             paths.append(path)
@@ -257,6 +258,7 @@ def last_lines(paths: tuple[Path, Path]) -> list[str]:
     for path in reversed(paths):
         with contextlib.suppress(OSError), path.open("rb") as file:
             file.seek(max(0, path.stat().st_size - LAST_BYTES))
-            if lines := file.read().decode(errors="replace").splitlines():
+            lines = file.read().decode(errors="replace").splitlines()
+            if lines := [line for line in lines if not is_leak_report(line)]:
                 return [line.rpartition("\r")[2] for line in lines[-LAST_LINES:]]
     return []

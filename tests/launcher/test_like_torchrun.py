@@ -12,6 +12,7 @@ import pytest
 from support.launchers import RUN, SECONDS, Start, end, plain_environment
 from support.time_limits import patient
 
+from outrider.errors import InputError
 from outrider.launcher.command import make_options, run
 from outrider.launcher.launch_plan import spare_script
 
@@ -92,7 +93,7 @@ def test_output_without_prefix_is_unchanged(start: Start) -> None:
 
 
 @pytest.mark.real
-def test_options_of_torchrun_take_effect_or_are_named(start: Start, tmp_path: Path) -> None:
+def test_options_of_torchrun_take_effect(start: Start, tmp_path: Path) -> None:
     cpus = sorted(os.sched_getaffinity(0))
     (tmp_path / "torch/numa").mkdir(parents=True)  # stands in for a node with GPUs
     (tmp_path / "torch/__init__.py").touch()
@@ -101,29 +102,58 @@ def test_options_of_torchrun_take_effect_or_are_named(start: Start, tmp_path: Pa
         f"def _get_logical_cpus_to_bind_to(gpu_index, numa_options): return [{cpus}[-gpu_index]]"
     )
     script = "import os; print(os.environ['ROLE_NAME'], *os.sched_getaffinity(0))"
-    options = ("--numa-binding=node", "--role=r", "--redirects=1", "--tee=1:1", "--logs-specs=x")
+    options = ("--numa-binding=node", "--role=r", "--redirects=1", "--tee=1:1")
+    options += ("--log-line-prefix-template=${role_name}${rank}.${local_rank} $x ",)
+    options += ("--exit-barrier-timeout=1",)
     options += ("--log-dir=logs", "--duplicate-stdout-filters=x,r ")
     startup = f"import sys; sys.path.insert(0, {str(tmp_path)!r})"
     _, output, errors = end(start(script, "--nproc=2", *options, startup=startup))
-    assert output == f"[rank1] r {cpus[-1]}\n", errors
-    assert "--logs-specs x is not supported" in errors
+    assert output == f"r1.1 $x r {cpus[-1]}\n", errors
     assert output in (tmp_path / "logs/filtered_stdout.log").read_text()
     status, _, errors = end(start(script, f"--nproc={len(cpus) + 2}", options[0], startup=startup))
-    assert (status, errors.count("\n")) == (0, 1) and "--numa-binding" in errors
+    assert (status, errors.count("\n")) == (2, 1) and "--numa-binding" in errors
 
 
-def test_time_outs_and_signals_are_followed_or_declined(capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["--rdzv-conf=join_timeout=900,is_host=1", "--signals-to-handle=SIGALRM,SIGKILL"]
+def test_time_outs_signals_and_the_prefix_are_followed_and_reach_a_spare() -> None:
+    words = ["--rdzv-conf=join_timeout=900", "--signals-to-handle=SIGALRM"]
+    words += ["--log-line-prefix-template=x"]
     options = make_options(run.make_context("run", [*words, "-m", "train"]).params, {})
     assert (options.plan.node_seconds, options.signals) == (900, (signal.SIGALRM,))
-    assert [line.split()[3] for line in capsys.readouterr().err.splitlines()] == [
-        "is_host",
-        "SIGKILL",
-    ]
+    assert options.line_prefix(0, 0, 1) == "x"
     assert all(word in spare_script(options, "1", []) for word in words)
 
 
-@pytest.mark.parametrize("options", [[], ["--run-path"]])
-def test_start_method_matters_only_with_run_path(options: list[str], capsys) -> None:
-    make_options(run.make_context("run", ["--start-method=fork", *options, __file__]).params, {})
-    assert ("--start-method fork" in capsys.readouterr().err) == bool(options)
+def test_every_option_of_torchrun_is_known() -> None:
+    from torch.distributed.run import get_args_parser
+
+    ours = {name: option.is_flag for option in run.params[:-2] for name in option.opts}
+    theirs = {
+        name.replace("_", "-"): action.nargs == 0
+        for action in get_args_parser()._actions
+        for name in action.option_strings
+        if action.dest != "help"
+    }
+    assert theirs.items() - ours.items() == set()
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        ("--rdzv-backend=etcd", "own rendezvous"),
+        ("--rdzv-conf=join_timeout=9,is_host=1", "is_host is not supported, because"),
+        ("--rdzv-conf=timeout=soon", "whole number of seconds"),
+        ("--event-log-handler=console", "none of torchrun's events"),
+        ("--logs-specs=x", "see --log-dir"),
+        ("--print-completion=zsh", "for torchrun"),
+        ("--virtual-local-rank", "by LOCAL_RANK"),
+        ("--signals-to-handle=SIGALRM,SIGKILL", "SIGKILL is no signal that can be passed on"),
+        ("--start-method=fork --run-path", "new interpreter"),
+    ],
+)
+def test_what_cannot_be_done_is_refused_with_the_reason(words: str, reason: str) -> None:
+    with pytest.raises(InputError, match=f"{words.partition('=')[0]}.*{reason}"):
+        make_options(run.make_context("run", [*words.split(), __file__]).params, {})
+
+
+def test_start_method_matters_only_with_run_path() -> None:
+    make_options(run.make_context("run", ["--start-method=fork", __file__]).params, {})

@@ -7,9 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from support.exit_output import NANOBIND_LEAKS
 
 from outrider.launcher import output
-from outrider.launcher.output import RankOutput
+from outrider.launcher.output import RankOutput, last_lines
 
 
 def show(
@@ -29,7 +30,7 @@ def show(
     console = Console()
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(console))
     ranks = RankOutput(folder, 100, None, print)
-    path, _ = ranks.add(0, 3, 1, alone=False)
+    path, _ = ranks.add(0, 3, 1, alone=False, prefix="[rank3] ")
     path.write_bytes(text)
     ranks.close(lambda: False)
     return console.getvalue().splitlines()
@@ -61,3 +62,11 @@ def test_progress_bar_is_shown_while_it_runs_and_at_its_end(
 ) -> None:
     monkeypatch.setattr(output, "CHUNK_BYTES", 4)
     assert show(monkeypatch, None, b"\r10%\r20%\r30%\n", str) == [b"[rank3] 10%", b"[rank3] 30%"]
+
+
+def test_leaks_that_nanobind_reports_do_not_displace_a_ranks_last_lines(tmp_path: Path) -> None:
+    (output := tmp_path / "out").write_text("step 7\n")
+    (errors := tmp_path / "err").write_text(NANOBIND_LEAKS)
+    assert last_lines((output, errors)) == ["step 7"]
+    errors.write_text(f"KeyError: 'loss'\n{NANOBIND_LEAKS}")
+    assert last_lines((output, errors)) == ["KeyError: 'loss'"]
