@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from inspect_cases import Case, findings_of, steps
+from support.exit_output import NANOBIND_LEAKS
 from test_train_log_variants import CASES
 
 from detectors.inspect.context import Context, make_context
@@ -96,6 +97,24 @@ def test_every_cause_has_one_answer(entry: KnownMessage, tmp_path: Path) -> None
     assert "neighbour" not in repr(incident)
     assert ("restart" in actions) == entry.is_restarted
     assert "quarantine" not in actions and "drain" not in actions
+
+
+@pytest.mark.parametrize("entry", CAUSES[::5], ids=lambda entry: entry.name)
+def test_leaks_that_nanobind_reports_at_an_exit_hide_no_cause(
+    entry: KnownMessage, tmp_path: Path
+) -> None:
+    text = f"{entry.examples[0].rstrip()}\n{NANOBIND_LEAKS}"
+    (tmp_path / "log").write_text(("" if entry.before_steps else steps(1, 4)) + text)
+    (found,) = findings_of("train_log", [Source(tmp_path / "log")], Context())
+    (incident,), _ = live(*printed(text), EXIT, has_steps=not entry.before_steps)
+    assert entry.meaning in incident.explanation and entry.meaning in found.explanation
+    assert "nanobind" not in repr((incident, found))
+
+
+def test_leaks_that_nanobind_reports_at_an_exit_are_no_cause(tmp_path: Path) -> None:
+    (tmp_path / "log").write_text(steps(1, 4) + NANOBIND_LEAKS)
+    assert findings_of("train_log", [Source(tmp_path / "log")], Context()) == []
+    assert printed(NANOBIND_LEAKS) == []
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)

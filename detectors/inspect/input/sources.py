@@ -18,6 +18,7 @@ from typing import Any, BinaryIO, Final, cast
 
 from detectors.inspect.input.spool import Extent
 from outrider.errors import InputError
+from outrider.parsers.text.leak_reports import is_leak_report
 from outrider.parsers.text.prefixes import last_message
 from outrider.parsers.text.wrappers import Unwrapper, visible
 from outrider.unknown_keys import Note, quiet
@@ -340,7 +341,8 @@ class Source:
         """Yield the last lines that `numbered_blocks` read with their numbers, backwards."""
         lines = self._tail.decode("utf-8", "replace").split("\n")
         for back, line in enumerate(reversed(lines)):
-            yield self._last_line - back, last_message(line)
+            if not is_leak_report(line):
+                yield self._last_line - back, last_message(line)
 
     def raw_chunks(self) -> Iterator[bytes]:
         """Yield the unpacked bytes as they are."""

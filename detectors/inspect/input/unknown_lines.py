@@ -53,8 +53,10 @@ def unknown_before(
         has_failed: a launcher reports a failure, so lines below the run's regular end count too.
     """
     found = []
+    above = (number for number, _ in source.last_lines() if number < end)
+    first = min(islice(above, count), default=end)
     for line in (line for line in different_lines(source) if line.line < end):
-        if end - line.line > count:
+        if line.line < first:
             break
         record = parse_line(line.text, book=book)
         if record is None:

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from outrider.catalogue.message_book import KnownMessage, MessageBook
 from outrider.parsers.text.kernel_log_prefix import is_kernel_log
+from outrider.parsers.text.leak_reports import is_leak_report
 from outrider.parsers.text.mentions import is_source_code, without_mentions
 from outrider.parsers.text.prefixes import origin
 from outrider.parsers.text.rules import TEXT_CHARS_MAX, Record
@@ -281,6 +282,13 @@ class TrailingErrorFinder:
             t: when the agent read them, in seconds on its clock.
         """
         lines = block.removesuffix(b"\n").split(b"\n") if block else []
+        if b"leaked " in block or b"nanobind" in block:
+            kept = [
+                at for at, line in enumerate(lines) if not is_leak_report(line.decode("latin-1"))
+            ]
+            lines = [lines[at] for at in kept]
+            moved = {old: new for new, old in enumerate(kept)}
+            records = [(moved[at], record) for at, record in records if at in moved]
         end = next((at for at, record in records if record.kind in _EXITS), len(lines))
         known = {at: record.kind for at, record in records if end - _LINES_READ <= at < end}
         progress = [at for at, what in known.items() if what in _PROGRESS]
