@@ -158,8 +158,9 @@ class CheckpointUse:
         folder, name = os.path.split(path)
         if not path or _NO_RESULT.search(path) or _is_own(_caller()):
             return
-        if path.startswith(self._temporary) and folder == os.path.dirname(self._temporary):
-            return  # of the module `tempfile`
+        temporary = os.path.dirname(self._temporary)
+        if path == temporary or (path.startswith(self._temporary) and folder == temporary):
+            return  # of the module `tempfile`, which passes `open` the folder and then a name
         in_checkpoint = bool(_CHECKPOINT_NAME.match(os.path.basename(folder)))
         if _CHECKPOINT_NAME.match(name):
             self._is_starting = False

@@ -28,6 +28,7 @@ def with_torch(body, preload, status, line):
         (f"os.path.exists('notes.txt'); {SAVES}", (), 3, "no sign of resuming"),
         (SAVES, ("--max-restarts=1",), 0, "may begin from scratch"),
         ("open('log', 'a').write('x')", (), 0, "may begin from scratch"),
+        ("import tempfile; tempfile.NamedTemporaryFile().close()", (), 0, "may begin from scratch"),
         (f"os.path.exists('ckpt.txt'); {SAVES}", (), 0, "looked for"),
         (f"import glob; glob.glob('ckpt*'); {SAVES}", (), 0, "looked for"),
         (f"if os.path.exists('ckpt.txt'): os.remove('ckpt.txt')\n{SAVES}", (), 3, "no sign"),

@@ -110,3 +110,53 @@ def test_job_states_its_protection_and_restores_before_it_has_new_memory(start, 
     process.stdin.write("\n")
     code, output, errors = end(process)
     assert (code, output) == (0, "2 True CopyArea\n"), errors
+
+
+HAS_WORKERS = """
+import os, signal, torch
+from outrider.sdk.attaching import runs
+
+class Processes(torch.utils.data.Dataset):
+    def __len__(self):
+        return 20
+
+    def __getitem__(self, _):
+        return os.getpid(), os.getppid()
+
+if __name__ == "__main__":
+    parameter = torch.nn.Parameter(torch.zeros(1))
+    optimizer = torch.optim.SGD([parameter])
+    helpers = set()
+    for step, pids in enumerate(torch.utils.data.DataLoader(Processes(), None, num_workers=2)):
+        helpers.update(pids)
+        parameter.grad = torch.ones(1)
+        optimizer.step()
+        runs[0]._side.agent_files()  # waits for the agent's answer
+        if step == 15:
+            print(os.getpid(), *helpers)
+            if input() == "die":
+                os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_workers_from_a_fork_server_are_no_ranks_and_end_with_theirs(start: Start, tmp_path: Path):
+    """Left alone they would stay for ever: they watch their parent, which waits for them."""
+    process = start(HAS_WORKERS, "--watch", **patient_watch(tmp_path / "faults"))
+    rank, *helpers = process.stdout.readline().split()
+    assert len(helpers) == 3 and rank not in helpers
+    log = read_until(process, "imported for the next start")
+    process.stdin.write("die\n")
+    process.stdin.flush()
+    log += read_until(process, "restart ordered by the site: rank 0 ended with signal 9")
+    assert len(process.stdout.readline().split()) == 4
+    until(lambda: all(map(has_ended, helpers)))
+    process.stdin.write("\n")
+    status, _, errors = end(process)
+    assert (status, (log + errors).count(" opened")) == (0, 1), log + errors
+
+
+def has_ended(pid: str) -> bool:
+    try:
+        return ") Z " in Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return True
