@@ -1,6 +1,7 @@
-"""Watch and save the training of torchtitan's `Trainer` (0.3), and continue at its last step."""
+"""Watch and save the training of torchtitan's `Trainer` (0.5), and continue at its last step."""
 
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any
 
 import outrider
@@ -20,47 +21,53 @@ def attach(trainer: Any, **options: Any) -> None:
         options: as `outrider.attach` takes them, except the objects to save.
     """
     try:
+        engine = trainer.engine
         objects = {
-            "model": trainer.model_parts,
+            "model": engine.model_parts,
             # Not the containers: their `state_dict` may run a step of the optimizers.
-            "optimizer": list(trainer.optimizers),
-            "scheduler": list(trainer.lr_schedulers),
+            "optimizer": list(engine.optim.optimizers),
+            "scheduler": list(engine.optim.lr_schedulers),
             "data": _Position(trainer),
         }
-        load = trainer.checkpointer.load
+        average = {} if engine.optim.ema is None else {"ema": engine.optim.ema}
+        load = engine.load_checkpoint
+        loggers = trainer.metrics_processor.loggers
     except AttributeError as error:
         warn_once("torchtitan", f"this version of torchtitan is not supported: {error}")
         return
-    run = outrider.attach(**objects, **with_seed(options, trainer.config.debug.seed or 0))
+    config = trainer.config
+    checkpoints = config.checkpointer
+    objects["extra"] = {**average, **(options.pop("extra", None) or {})}
+    run = outrider.attach(**objects, **with_seed(options, config.debug.seed or 0))
     run.loop.framework = True
     train_step = trainer.train_step
 
-    def load_newest(*args: Any, **kwargs: Any) -> Any:
-        loaded = load(*args, **kwargs)
-        if trainer.config.checkpoint.load_step == -1:
-            run.resume(trainer.step)
+    def load_newest() -> Any:
+        loaded = load()
+        if checkpoints is None or checkpoints.load_step == -1:
+            run.resume(engine.num_completed_steps)
         else:  # the user has chosen a step
-            run.continue_from(trainer.step)
+            run.continue_from(engine.num_completed_steps)
         return loaded
 
     def watched_step(*args: Any, **kwargs: Any) -> None:
         with run.step():
             train_step(*args, **kwargs)
-        config = trainer.config
-        if config.validator.enable and trainer.validator.should_validate(trainer.step):
+        step = engine.num_completed_steps
+        if config.validator is not None and trainer.validator.should_validate(step):
             run.phase("eval")
-        elif trainer.step == config.training.steps or (
-            config.checkpoint.enable and trainer.step % config.checkpoint.interval == 0
-        ):
+        elif step == config.training.steps or (checkpoints and step % checkpoints.interval == 0):
             run.phase("checkpoint")
 
-    def report(_: Any, _step: int, loss: float, _highest: float, norm: float, *__: Any) -> None:
-        has_loss = getattr(trainer, "pp_has_last_stage", True)
-        run.report(loss=loss if has_loss else None, grad_norm=norm)
+    def report(metrics: Mapping[str, Any], _step: int) -> None:
+        """Pass on a step's metrics, which torchtitan reads from the device in the next step."""
+        has_loss = getattr(engine, "pp_has_last_stage", True)
+        loss = metrics.get("loss_metrics/global_avg_loss") if has_loss else None
+        run.report(loss=loss, grad_norm=metrics.get("grad_norm"))
 
-    trainer.checkpointer.load = load_newest
+    engine.load_checkpoint = load_newest
     trainer.train_step = watched_step
-    call_after(trainer.metrics_processor, "log", report)
+    loggers.append(SimpleNamespace(log=report, close=lambda: None))
     call_after(trainer, "train", lambda _: run.close())
 
 
@@ -68,7 +75,7 @@ class _Position:
     """The Trainer's counters, which change early in a step, and this rank's data position."""
 
     def __init__(self, trainer: Any) -> None:
-        self._parts = {"trainer": trainer, "loader": trainer.dataloader}
+        self._parts = {"trainer": trainer.engine, "loader": trainer.dataloader}
 
     def state_dict(self) -> Mapping[str, Any]:
         """Return both."""

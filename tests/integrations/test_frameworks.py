@@ -49,7 +49,7 @@ def group_of(world):
     [
         ("deepspeed", "--steps 6"),
         ("megatron", "--steps 6 --distributed-optimizer"),
-        ("torchtitan", "--module support.jobs.torchtitan_on_cpu --config tiny --training.steps 6"),
+        ("torchtitan", "--module support.jobs.torchtitan_on_cpu --config tiny --steps 6"),
     ],
     ids=["deepspeed", "megatron", "torchtitan"],
 )

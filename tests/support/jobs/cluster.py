@@ -55,7 +55,7 @@ KINDS = {
     "megatron-tp-distributed": "megatron --tensor 2 --distributed-optimizer --overlap",
     "megatron-pp-distributed": "megatron --pipeline 2 --distributed-optimizer --dtype float16",
     "torchtitan": _TITAN,
-    "torchtitan-hsdp": f"{_TITAN} --parallelism.data_parallel_replicate_degree 2",
+    "torchtitan-hsdp": f"{_TITAN} --replicas 2",
     "zero2-offload": f"deepspeed --config {_OFFLOAD}",
     "zero1-pipeline": "deepspeed_pipeline",
     "accelerate-zero2": "deepspeed_accelerate",
@@ -132,9 +132,8 @@ class Job:
         raise_fence(self.root, self.name, 10 * self.attempt)
         name, *arguments = shlex.split(KINDS[self.kind])
         script = Path(__file__).with_name(f"{name}_train.py")
-        option = "--training.steps" if name == "torchtitan" else "--steps"
         command = [str(script if script.exists() else EXAMPLES / script.name), *arguments]
-        command += [option, str(steps or self.cluster.steps)]
+        command += ["--steps", str(steps or self.cluster.steps)]
         common = {
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": free_port(),

@@ -31,8 +31,12 @@ def prepare(print):
         setattr(torch, name, _on_cpu(getattr(torch, name)))
     cuda = torch.cuda
     cuda.current_device = lambda: "cpu"
-    cuda.set_device = cuda.synchronize = lambda *_: None
-    cuda.Stream = cuda.current_stream = cuda.default_stream = cuda.stream = MagicMock()
+    # dynamo has a rule for each of these, and refuses one object under two rules.
+    for name in ("set_device", "synchronize"):
+        setattr(cuda, name, lambda *_: None)
+    stream = MagicMock()
+    for name in ("Stream", "current_stream", "default_stream", "stream"):
+        setattr(cuda, name, MagicMock(return_value=stream))
     cuda.manual_seed = torch.default_generator.manual_seed
     cuda.get_rng_state = cuda.random.get_rng_state = lambda *_, **__: torch.get_rng_state()
     cuda.FloatTensor = torch.FloatTensor

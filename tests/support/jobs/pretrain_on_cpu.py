@@ -1,5 +1,6 @@
 """Run Megatron's `pretrain()` without a GPU. Its loop, loaders and checkpoints are its own."""
 
+import functools
 import sys
 import warnings
 from collections import defaultdict
@@ -63,7 +64,8 @@ def prepare(print):
     dist.init_process_group("gloo")
     torch.use_deterministic_algorithms(True)  # fills `torch.empty`, the padding in checkpoints
     cuda = torch.cuda
-    cuda.is_available = cuda.device_count = _has_gpu
+    cuda.is_available = _has_gpu
+    cuda.device_count = functools.partial(_has_gpu)  # another object, for dynamo's rules
     cuda.get_device_properties = lambda *_: SimpleNamespace(major=9, total_memory=1 << 30)
     cuda.memory_stats = lambda *_, **__: defaultdict(int)
     cuda.memory.memory_stats = cuda.memory_stats
