@@ -42,9 +42,14 @@ def _load(spec):
     sys.modules[spec.name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(sys.modules[spec.name])
 
-if sys.version_info >= (3, 11):
+if sys.version_info >= (3, 15):
     _load(importlib.util.spec_from_file_location("outrider", {package!r}))
     importlib.import_module("outrider.sdk.probe.startup").install()
+else:
+    sys.stderr.write(
+        "outrider: check-resume needs Python 3.15, so it cannot see into %s (%d.%d)\\n"
+        % (sys.executable, sys.version_info[0], sys.version_info[1])
+    )
 _others = [path for path in sys.path if path != os.path.dirname(__file__)]
 _hidden = importlib.machinery.PathFinder.find_spec("sitecustomize", _others)
 if _hidden:

@@ -158,7 +158,7 @@ def _require_probe(pids: set[int], folder: Path, plan: Plan) -> None:
             )
             if plan.own_checkpoints or not may_attach or landlock_version() < 2:
                 raise InputError(
-                    "the script's steps cannot be seen: it needs Python 3.11 or newer without -I, "
+                    "the script's steps cannot be seen: it needs Python 3.15 or newer without -I, "
                     "-E or -S, and a wrapper that sets PYTHONPATH has to keep $PYTHONPATH in it"
                 )
 

@@ -448,10 +448,7 @@ class CoordinatorLink:
 
     async def _listen(self, host: str, port: int) -> asyncio.Server:
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            # A connection may be open when the launcher ends. Python 3.11 prints a traceback for
-            # each handler that ends as cancelled.
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._serve(AuthenticatedChannel(reader, writer, self._secrets))
+            await self._serve(AuthenticatedChannel(reader, writer, self._secrets))
 
         return await asyncio.start_server(serve, host, port, limit=LINE_BYTES_MAX, backlog=BACKLOG)
 

@@ -12,15 +12,8 @@ import socket
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from outrider.rank_environment import DUMP_FILES, DUMP_PIPE, RAS_ADDRESS
-
-#: PyTorch accepts the names `TORCH_FR_*` from this version on, and warns of the older ones.
-_NEW_NAMES_SINCE: Final = (2, 9)
-_BUFFER_SIZES: Final = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
-#: The default of newer versions; in older ones the recorder is off.
-_ENTRIES: Final = "2000"
 
 
 class HangSources:
@@ -38,12 +31,8 @@ class HangSources:
         self.variables: dict[str, str] = {}
         self._pipes: Path | None = None
         self._port: socket.socket | None = None
-        is_old = _torch_version() < _NEW_NAMES_SINCE
         if environment.keys().isdisjoint(DUMP_FILES):
-            prefix = str(dump_folder.absolute() / "flight-rank_")
-            self.variables |= dict.fromkeys(DUMP_FILES if is_old else DUMP_FILES[:1], prefix)
-        if is_old and environment.keys().isdisjoint(_BUFFER_SIZES):
-            self.variables[_BUFFER_SIZES[1]] = _ENTRIES
+            self.variables[DUMP_FILES[0]] = str(dump_folder.absolute() / "flight-rank_")
         if DUMP_PIPE not in environment:
             with contextlib.suppress(OSError):
                 self._make_pipe_folder()
@@ -82,13 +71,3 @@ class HangSources:
         self._port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         self._port.bind(("127.0.0.1", 0))
         self.variables[RAS_ADDRESS] = f"127.0.0.1:{self._port.getsockname()[1]}"
-
-
-def _torch_version() -> tuple[int, ...]:
-    from importlib import metadata
-
-    try:
-        # The version is None if an interrupted installation has left an empty dist-info folder.
-        return tuple(map(int, (metadata.version("torch") or "").split(".")[:2]))
-    except metadata.PackageNotFoundError, ValueError:
-        return ()

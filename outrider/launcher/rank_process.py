@@ -47,7 +47,7 @@ def become_script(preparation: Preparation) -> None:
     main = types.ModuleType("__main__")
     arguments = preparation.arguments
     path = os.path.join(os.getcwd(), arguments[0]) if preparation.kind == "script" else None
-    main.__dict__.update(__builtins__=builtins, __file__=path, __cached__=None)
+    main.__dict__.update(__builtins__=builtins, __file__=path)
     sys.modules["__main__"] = main
     sys.argv = list(arguments)
     sys.path.insert(0, preparation.folder)

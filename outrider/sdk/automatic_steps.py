@@ -71,7 +71,7 @@ class AutomaticSteps:
                 warn_once("automatic", f"steps are not watched, training continues: {error!r}")
 
         # Within compiled code, too, it runs uncompiled.
-        untraced: Callable[..., None] = getattr(torch, "_disable_dynamo", lambda same: same)(call)
+        untraced: Callable[..., None] = torch._disable_dynamo(call)
         return untraced
 
     def _start(self, optimizer: Any) -> None:

@@ -447,13 +447,4 @@ def test_finds_ras_on_the_port_that_the_launcher_holds(launched, tmp_path: Path)
 
 def test_the_launcher_leaves_the_users_variables_alone(tmp_path: Path) -> None:
     names = ("NCCL_RAS_ADDR", "TORCH_NCCL_DEBUG_INFO_PIPE_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
-    assert (
-        HangSources(tmp_path, dict.fromkeys((*names, "TORCH_FR_BUFFER_SIZE"), "")).variables == {}
-    )
-
-
-def test_a_launcher_starts_beside_an_empty_dist_info_folder_of_torch(tmp_path, monkeypatch):
-    (tmp_path / "torch-2.0.dist-info").mkdir()
-    monkeypatch.syspath_prepend(tmp_path)
-    sources = HangSources(tmp_path, {"NCCL_RAS_ADDR": ""})
-    assert "TORCH_NCCL_TRACE_BUFFER_SIZE" in sources.variables
+    assert HangSources(tmp_path, dict.fromkeys(names, "")).variables == {}

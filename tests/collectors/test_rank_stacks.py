@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from agent_site import Site
@@ -124,3 +125,16 @@ def test_the_function_being_called_is_the_innermost_frame() -> None:
     figures = {"loss": Loss()}
     innermost = str(figures["LOSS".lower()].item())
     assert innermost.endswith(" in item")
+
+
+def test_a_local_function_is_named_whichever_instruction_loads_it() -> None:
+    def innermost() -> str:
+        return format_stack(sys._getframe(1)).splitlines()[0].rpartition(" in ")[2]
+
+    def calls(first, wait, holder):
+        yield wait()
+        yield (first, wait())[1]  # one instruction loads both variables
+        yield (first, holder.wait())[1]
+        yield from [wait() for wait in [holder.wait]]  # one stores and loads it
+
+    assert list(calls(0, innermost, SimpleNamespace(wait=innermost))) == ["wait"] * 4

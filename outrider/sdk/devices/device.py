@@ -345,6 +345,6 @@ def _device_errors() -> Iterator[None]:
 
     try:
         yield
-    except getattr(torch, "AcceleratorError", RuntimeError) as error:  # added after torch 2.6
+    except torch.AcceleratorError as error:
         reason = " ".join(str(error).split())[:200]
         raise SnapshotError(f"the device cannot be read: {reason}") from None

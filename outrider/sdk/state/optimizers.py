@@ -5,6 +5,7 @@ optimizer's. Those of DeepSpeed and Megatron train master copies:
 see `outrider.sdk.state.master_weights`.
 """
 
+import contextlib
 import textwrap
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -100,7 +101,7 @@ class AttachedOptimizer:
         import torch
 
         # `torch.compile` of the optimizer's step must not trace the SDK.
-        untraced = getattr(torch, "_disable_dynamo", lambda same: same)
+        untraced = torch._disable_dynamo
 
         def call_plainly() -> None:  # torch sets an attribute, which a method cannot have
             call()
@@ -145,10 +146,14 @@ class AttachedOptimizer:
 def load_with_saved_types(optimizer: Any, saved: StateDict) -> None:
     """Load an optimizer's state, and undo the conversions of torch's `load_state_dict`.
 
-    That casts every tensor but `step` to the type of its parameter, and garbles other values.
+    That garbles containers and strings. In torch 2.15 it also casts every tensor but `step` to the
+    type of its parameter.
     """
+    import torch
+
     is_typed = _has_named_tuple(saved.get("state"))
-    optimizer.load_state_dict({**saved, "state": _plain(saved["state"])} if is_typed else saved)
+    with getattr(torch.optim, "preserve_state_dtype_on_load", contextlib.nullcontext)():
+        optimizer.load_state_dict({**saved, "state": _plain(saved["state"])} if is_typed else saved)
     for group, saved_group in zip(
         optimizer.param_groups, saved.get("param_groups", ()), strict=False
     ):

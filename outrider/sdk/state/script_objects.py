@@ -30,8 +30,6 @@ _ITEMS_MAX: Final = 64
 NOT_FOLLOWED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
 SCALARS: Final = frozenset({int, float, bool, str, bytes, type(None)})
 INSTALLED: Final = re.compile(r"-packages/|/lib/python\d|^<frozen")
-#: The flag of a function's code; `inspect.CO_OPTIMIZED`.
-_HAS_FAST_LOCALS: Final = 1
 
 
 class ScriptObject(NamedTuple):
@@ -267,13 +265,7 @@ def script_frames() -> list[types.FrameType]:
 
 def frame_variables(frame: types.FrameType) -> list[tuple[str, Any]]:
     """Return the variables of a running function, and those of its module if no package's."""
-    variables = frame.f_locals
-    found = list(variables.items())
-    # Before Python 3.13 a function keeps this copy of its variables, and so their values. The
-    # three references are the frame's, `variables`, and the argument.
-    is_copy = type(variables) is dict and frame.f_code.co_flags & _HAS_FAST_LOCALS
-    if is_copy and sys.getrefcount(variables) <= 3:
-        variables.clear()
+    found = list(frame.f_locals.items())
     is_installed = INSTALLED.search(frame.f_code.co_filename)
     return found if is_installed else found + list(frame.f_globals.items())
 

@@ -401,8 +401,8 @@ def _hook_optimizers() -> None:
 
 def _outside_compilation() -> Callable[[_Hook, Any], None]:
     """Return `_call` in a form that runs uncompiled within compiled code, too."""
-    disable = getattr(sys.modules["torch"], "_disable_dynamo", None)
-    return _call if disable is None else disable(_call)
+    uncompiled: Callable[[_Hook, Any], None] = sys.modules["torch"]._disable_dynamo(_call)
+    return uncompiled
 
 
 def _wrap(

@@ -11,6 +11,7 @@ The device's position is sent after the stack, because a driver that hangs would
 import contextlib
 import dis
 import faulthandler
+import itertools
 import os
 import select
 import signal
@@ -28,7 +29,8 @@ from outrider.system.threads import checked_thread
 SIGNAL: Final = signal.SIGURG
 #: As many as faulthandler writes.
 _FRAMES_MAX: Final = 100
-_LOADS: Final = ("LOAD_METHOD", "LOAD_ATTR", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_FAST", "LOAD_DEREF")
+#: How the names of instructions that load a name begin; `LOAD_FAST_BORROW` is one of them.
+_LOADS: Final = ("LOAD_ATTR", "LOAD_GLOBAL", "LOAD_NAME", "LOAD_FAST", "LOAD_DEREF")
 
 
 class StackReporter:
@@ -118,19 +120,24 @@ def _callee(frame: FrameType) -> str:
         for instruction in dis.get_instructions(frame.f_code)
         if instruction.offset <= at
     ]
-    if not done or "CALL" not in done[-1].opname or (call := done[-1].positions) is None:
+    if not done or "CALL" not in done[-1].opname:
         return ""
     # The callee is the last name loaded by an expression that begins where the call does.
-    begins = (call.lineno, call.col_offset)
-    for earlier in reversed(done):
-        location = earlier.positions
-        if (
-            earlier.opname in _LOADS
-            and location
-            and (location.lineno, location.col_offset) == begins
-        ):
+    for earlier, following in reversed(list(itertools.pairwise(done))):
+        # An instruction for two variables has the position of the first. If the second is the
+        # callee, the instruction after it tells where it is.
+        is_pair = isinstance(earlier.argval, tuple)
+        if "LOAD_FAST" in earlier.opname and is_pair:
+            if following.opname == "PUSH_NULL" and _beginning(following) == _beginning(done[-1]):
+                return str(earlier.argval[1])
+        elif earlier.opname.startswith(_LOADS) and _beginning(earlier) == _beginning(done[-1]):
             return str(earlier.argval)
     return ""
+
+
+def _beginning(instruction: dis.Instruction) -> tuple[int | None, int | None]:
+    position = instruction.positions or dis.Positions()
+    return position.lineno, position.col_offset
 
 
 def _has_handler(number: int) -> bool:
