@@ -59,6 +59,10 @@ def pytest_collection():
     try:
         return (yield)
     finally:
+        if entropy := sys.modules.get("hypothesis.internal.entropy"):
+            # hypothesis makes its generator at the first use, and then asks the collector who
+            # refers to it. The collector does not search frozen objects.
+            entropy._ensure_hypothesis_global_random()
         gc.collect()
         gc.freeze()
         gc.enable()

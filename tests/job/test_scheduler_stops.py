@@ -42,8 +42,9 @@ if kind == "in_optimizer":
 # A rank that waited for an order would outlast the test.
 plan = RunOptions(limits=Limits(grace_seconds=3600.0))
 run = outrider.attach(model=model, optimizer=optimizer, plan=plan)
-workers = int(kind == "in_optimizer")
-for batch in torch.utils.data.DataLoader(torch.randn(100, 4), num_workers=workers):
+# Only a worker that is the rank's own child sends it SIGCHLD.
+workers = {"num_workers": 1, "multiprocessing_context": "fork"} if kind == "in_optimizer" else {}
+for batch in torch.utils.data.DataLoader(torch.randn(100, 4), **workers):
     with run.step():
         if kind in ("hangs", "own_handler") and run.next_step == 3:
             pathlib.Path("ready").touch()

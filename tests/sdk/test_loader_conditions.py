@@ -25,6 +25,13 @@ class Samples(torch.utils.data.Dataset):
         self.torch = torch.Generator().manual_seed(1)
         self.transforms = [{"numpy": np.random.default_rng(1)}]
 
+    def __getstate__(self):
+        """Pass the generator by value: torch closes its shared memory before a worker opens it."""
+        return vars(self) | {"torch": self.torch.get_state().numpy()}
+
+    def __setstate__(self, state):
+        vars(self).update(state, torch=torch.Generator().set_state(torch.tensor(state["torch"])))
+
     def __len__(self):
         return SAMPLES
 

@@ -178,14 +178,14 @@ def test_one_rank_of_a_node_polls_for_the_snapshot_to_archive(tmp_path, monkeypa
         context = SimpleNamespace(identity=identity, progress=progress)
         ranks.append(archiver.Archiver(context, tmp_path))
         ranks[-1].add(STEP)
-        ranks[-1].start()
+        ranks[-1].thread.start()
     until(lambda: len(pauses) == len(slots) and min(pauses.copy().values()) > 5)
     before_mark = looks.copy()
     (folder / archiver.ARCHIVING).touch()
     uploads.wait()
     for rank in ranks:
         rank.close(120)
-        rank.join()
+        rank.thread.join()
     assert sorted(map(before_mark.count, slots))[:-1] == [1] * (len(slots) - 1)
 
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import outrider
 
 PROGRAM = """
-import pkgutil, sys
+import pkgutil, sys, traceback
+at_start = set(sys.modules)  # traceback loads a module of the build that has no standard name
 sys.path.insert(0, {repository!r})
 import outrider, outrider.sdk, outrider.snapshots
 for package in (outrider.sdk, outrider.snapshots):
@@ -16,8 +17,8 @@ for package in (outrider.sdk, outrider.snapshots):
             continue
         __import__(f"{{package.__name__}}.{{module.name}}")
 assert outrider.attach and outrider.Run
-loaded = {{name.partition(".")[0] for name in sys.modules}}
-outside = sorted(loaded - set(sys.stdlib_module_names) - {{"outrider", "__main__"}})
+loaded = {{name.partition(".")[0] for name in sys.modules.keys() - at_start}}
+outside = sorted(loaded - set(sys.stdlib_module_names) - {{"outrider"}})
 assert not outside, outside
 try:
     outrider.attach()

@@ -1,9 +1,11 @@
 """Run one attempt of a training in a forked process, which a test may kill for real."""
 
+import contextlib
 import functools
 import gc
 import json
 import logging
+import multiprocessing.forkserver
 import os
 import signal
 import sys
@@ -40,6 +42,7 @@ def fork(child):
         pids.append(os.fork())
         if not pids[0]:
             gc.freeze()  # a collection would copy the memory of the whole test run
+            _forget_fork_server()
             child()
 
     with warnings.catch_warnings(action="ignore"):
@@ -47,6 +50,12 @@ def fork(child):
         thread.start()
         thread.join()
     return pids[0]
+
+
+def _forget_fork_server():
+    """Let a loader's workers come from a fork server of this process, as in a new interpreter."""
+    multiprocessing.forkserver._forkserver.__init__()
+    multiprocessing.set_forkserver_preload(["torchdata.stateful_dataloader"])
 
 
 def start(folder: Path, train, number=1, copies="", arguments=(), limits=LONG, **variables):
@@ -68,6 +77,7 @@ def start(folder: Path, train, number=1, copies="", arguments=(), limits=LONG, *
 
     def child():
         try:
+            os.setpgid(0, 0)
             signal.alarm(HANG_SECONDS)
             signal.set_wakeup_fd(-1)
             torch.set_num_threads(1)
@@ -98,6 +108,8 @@ def start(folder: Path, train, number=1, copies="", arguments=(), limits=LONG, *
 
     def wait():
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(pid, signal.SIGKILL)  # workers and their server outlive a killed rank
         found = [json.loads(line) for line in output.read_text().splitlines()]
         lines = [result for result in found if isinstance(result, str)]
         return status, [result for result in found if not isinstance(result, str)], lines
