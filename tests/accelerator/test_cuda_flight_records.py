@@ -1,9 +1,8 @@
-"""Four ranks hang in torch's own ProcessGroupNCCL, and its recorder's dumps name the cause."""
+"""Four ranks hang in torch's own NCCL backend, and its recorder's dumps name the cause."""
 
 import contextlib
 import os
-import signal
-import threading
+import pickle
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,7 @@ import stub_control
 import torch
 import torch.distributed as dist
 from device_steps import eventually
-from own_process import fork
+from own_process import fork, status_of
 
 from collectors.flight import summarize
 from detectors.core.rules.analysis.collective_waits import head_of_chain
@@ -31,13 +30,18 @@ def transfer(kind: str, call, tensor: torch.Tensor, peer: int) -> None:
         call(tensor, peer).wait()
 
 
+def own_dump() -> bytes:
+    return torch._C._distributed_c10d._dump_fr_trace(backend="nccl2")
+
+
 def work_and_hang(kind: str, rank: int) -> None:
     tensor = torch.ones(8, device="cuda")
     dist.all_reduce(tensor)
     if "send" in kind:
         for peer in {rank - 1, rank + 1} & set(range(WORLD)):
             transfer(kind, dist.isend if peer > rank else dist.irecv, tensor, peer)
-    dist.group.WORLD._wait_for_pending_works()
+    torch.cuda.synchronize()
+    eventually(lambda: all(entry["retired"] for entry in pickle.loads(own_dump())["entries"]))
     stub_control.hang_collectives()
     if kind == "other size":
         dist.all_reduce(tensor[: 4 if rank == CAUSE else 8])
@@ -71,28 +75,23 @@ def test_real_dumps_name_the_rank_that_the_others_wait_for(
     import torch._inductor.codecache  # each rank's first dump would import it
 
     sources = HangSources(tmp_path, {})
+    pipes = Path(sources.variables["TORCH_NCCL_DEBUG_INFO_PIPE_FILE"]).parent
 
     def run_rank(rank: int) -> None:
         os.environ.update(sources.variables, TORCH_NCCL_ENABLE_TIMING=timing)
         torch.cuda.set_device(rank % 2)
         dist.init_process_group("nccl", f"file://{tmp_path}/store", rank=rank, world_size=WORLD)
         work_and_hang(kind, rank)
-        (tmp_path / f"hangs-{rank}").touch()
-        threading.Event().wait()
+        (tmp_path / f"flight-rank_{rank}").write_bytes(own_dump())
+        eventually(lambda: read_dumps(tmp_path))
+        assert not list(pipes.glob("rank_*")), "the page on hangs says that it opens no pipe"
 
     pids = [fork(lambda rank=rank: run_rank(rank)) for rank in range(WORLD)]
-    try:
-        pipes = sources.variables["TORCH_NCCL_DEBUG_INFO_PIPE_FILE"]
-        eventually(lambda: len(list(tmp_path.glob("hangs-*"))) == WORLD)
-        for pipe in (Path(f"{pipes}{rank}.pipe") for rank in range(WORLD)):
-            eventually(pipe.exists)
-            pipe.write_bytes(b"1")
-        eventually(lambda: read_dumps(tmp_path))
-        records = {dump.rank: summarize(dump) for dump in read_dumps(tmp_path)}
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
-        sources.close()
+    assert [status_of(pid) for pid in pids] == [0] * WORLD
+    sources.close()
+    records = {dump.rank: summarize(dump) for dump in read_dumps(tmp_path)}
     head = head_of_chain(records, {}, WORLD)
-    assert (head.ranks, head.stuck) == ((CAUSE,), kind == "stuck kernel"), head.text
+    if kind == "stuck kernel":  # nccl2 does not record that a collective has started
+        assert head is None, "nobody is blamed"
+    else:
+        assert (head.ranks, head.stuck) == ((CAUSE,), False), head.text

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.real
 
 
 def pass_objects_through_the_store() -> None:
-    """Stages exchange their shapes as pickles, whose length a kernel would have to add up."""
+    """Ranks exchange shapes and addresses as pickles, whose length a kernel would compute."""
     sent, received = itertools.count(), itertools.count()
     store = dist.distributed_c10d._get_default_store
 
@@ -31,6 +31,11 @@ def pass_objects_through_the_store() -> None:
     def receive(objects, **_) -> None:
         objects[:] = pickle.loads(store().get(f"objects/{dist.get_rank()}/{next(received)}"))
 
+    def gather(objects, own, **_) -> None:
+        store().set(f"gathered/{dist.get_rank()}", pickle.dumps(own))
+        objects[:] = (pickle.loads(store().get(f"gathered/{n}")) for n in range(len(objects)))
+
+    dist.all_gather_object = gather
     dist.send_object_list = send
     dist.recv_object_list = receive
 

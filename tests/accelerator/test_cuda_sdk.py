@@ -92,7 +92,8 @@ def test_the_side_thread_is_charged_and_puts_off_routine_checks_only(tmp_path: P
 def test_a_cached_layout_follows_the_placements_of_dtensors() -> None:
     torch.cuda.set_device(1)
     torch.cuda.init()
-    dist.init_process_group("nccl", store=dist.HashStore(), rank=1, world_size=2)
+    # "nccl" would wait for rank 0.
+    dist.init_process_group("fake", store=dist.HashStore(), rank=1, world_size=2)
     mesh = dist.init_device_mesh("cuda", (2,))
     layouts = LayoutCache()
     heads = set()

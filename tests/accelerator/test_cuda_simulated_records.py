@@ -1,6 +1,10 @@
-"""The dumps of the hang benchmark, against those of torch's recorder for the same operations."""
+"""The dumps of the hang benchmark, against those of torch's recorder for the same operations.
 
-import os
+The benchmark simulates the backend before nccl2, which torch's wheels no longer contain. nccl2
+records the same of each collective, but not its start. It counts a group's status from 0, and
+records a pipeline's transfers in another way, so those are not compared.
+"""
+
 import pickle
 import time
 from pathlib import Path
@@ -21,20 +25,13 @@ WATCHDOG_SECONDS = 120.0
 LAYOUTS = {
     "ddp": ("ddp", ParallelLayout(tensor=1, pipeline=1, data=4)),
     "fsdp2": ("fsdp2", ParallelLayout(tensor=1, pipeline=1, data=4)),
-    "four stages": ("pipeline", ParallelLayout(tensor=1, pipeline=4, data=1)),
-    "two stages of two ranks": ("pipeline", ParallelLayout(tensor=2, pipeline=2, data=1)),
 }
 
 
 def issue(operation: Operation, group: dist.ProcessGroup) -> None:
-    """Call what the frameworks do; torch's schedules batch only transfers of both directions."""
+    """Call what the frameworks do."""
     part, whole = (torch.empty(size, device="cuda") for size in (2, 2 * group.size()))
-    calls = [(getattr(dist, f"i{name}"), peer) for name, peer in operation.transfers]
-    if len(calls) > 1:
-        dist.batch_isend_irecv([dist.P2POp(call, part, peer, group) for call, peer in calls])
-    elif calls:
-        calls[0][0](part, calls[0][1], group)
-    elif operation.name == "all_reduce":
+    if operation.name == "all_reduce":
         dist.all_reduce(part, group=group, async_op=True)
     elif "gather" in operation.name:
         dist.all_gather_single(whole, part, group=group, async_op=True)
@@ -67,7 +64,6 @@ def comparable(dump: dict, fields: list[str]) -> dict:
     return {
         "version": dump["version"],
         "ranks": {group["desc"]: group["ranks"] for group in used},
-        "status": {names[number]: status for number, status in dump["pg_status"].items()},
         "entries": [
             (entry["process_group"][1], *(entry[field] for field in fields))
             for entry in dump["entries"]
@@ -75,11 +71,10 @@ def comparable(dump: dict, fields: list[str]) -> dict:
     }
 
 
-@pytest.mark.parametrize("timing", [False, True])
 @pytest.mark.parametrize("device", [None, "stuck"])
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_every_simulated_field_is_as_the_recorder_writes_it(
-    tmp_path: Path, name: str, device: str | None, timing: bool
+    tmp_path: Path, name: str, device: str | None
 ) -> None:
     style, layout = LAYOUTS[name]
     job = StalledJob(style, layout, range(0), queue=12)
@@ -87,16 +82,19 @@ def test_every_simulated_field_is_as_the_recorder_writes_it(
     job.run(VICTIM, stops[len(stops) // 2], device)
 
     def run_rank(rank: int) -> None:
-        os.environ["TORCH_NCCL_ENABLE_TIMING"] = str(int(timing))
+        torch.cuda.set_device(rank % 2)
         dist.init_process_group("nccl", f"file://{tmp_path}/store", rank=rank, world_size=4)
         play(job, rank)
-        simulated = job.dump(rank, timing=timing)
+        simulated = job.dump(rank, timing=False)
         fields = sorted(simulated["entries"][0].keys() - {"pg_id", "process_group"})
         expected = comparable(simulated, fields)
         deadline = time.monotonic() + WATCHDOG_SECONDS
         while True:
-            dump = torch._C._distributed_c10d._dump_nccl_trace(True, False, False)
-            found = comparable(pickle.loads(dump), fields)
+            dump = torch._C._distributed_c10d._dump_fr_trace(True, False, False, "nccl2")
+            dump = pickle.loads(dump)
+            for entry in dump["entries"]:
+                entry["profiling_name"] = entry["profiling_name"].replace("nccl2:", "nccl:")
+            found = comparable(dump, fields)
             if found == expected or time.monotonic() > deadline:
                 break
             time.sleep(0.05)
@@ -109,14 +107,3 @@ def test_every_simulated_field_is_as_the_recorder_writes_it(
 
     pids = [fork(lambda rank=rank: run_rank(rank)) for rank in range(4)]
     assert [status_of(pid) for pid in pids] == [0] * 4
-
-
-def test_the_backend_nccl2_records_nothing_and_opens_no_pipe(tmp_path: Path) -> None:
-    """The page of limits says so. When this fails, its records can be read."""
-    os.environ["TORCH_NCCL_DEBUG_INFO_PIPE_FILE"] = str(tmp_path / "rank_")
-    dist.init_process_group("nccl2", store=dist.HashStore(), rank=0, world_size=1)
-    dist.all_reduce(torch.empty(2, device="cuda"))
-    c10d = torch._C._distributed_c10d
-    for dump in (c10d._dump_nccl_trace(), c10d._dump_fr_trace()):
-        assert not pickle.loads(dump).get("entries")
-    assert not list(tmp_path.iterdir())

@@ -26,6 +26,8 @@ struct Communicator {
 // start. They run together, so its receives must not stand before its sends.
 thread_local int group_depth = 0;
 thread_local std::vector<std::function<void()>> group_sends, group_receives;
+// What this rank broadcasts in the group, and its size.
+thread_local std::pair<void*, size_t> group_broadcast;
 
 int collective(cudaStream_t s, std::function<void()> effect = nullptr, std::function<bool()> has_arrived = nullptr) {
   Call call("collective");
@@ -51,6 +53,11 @@ int ncclCommInitRankConfig(Communicator** out, int ranks, Id id, int rank, void*
   *out = new Communicator{ranks, rank, id.bytes};
   return 0;
 }
+int ncclCommInitRankScalable(Communicator** out, int ranks, int rank, int, Id* ids, void*) {
+  return ncclCommInitRankConfig(out, ranks, *ids, rank, nullptr);
+}
+int ncclCommCount(Communicator* c, int* ranks) { *ranks = c->ranks; return 0; }
+int ncclCommUserRank(Communicator* c, int* rank) { *rank = c->rank; return 0; }
 int ncclCommSplit(void* from, int, int, void** communicator, void*) { *communicator = from; return 0; }
 int ncclCommGetAsyncError(void*, int* error) { *error = 0; return 0; }
 // The kernels of hanging collectives return, and the work behind them runs.
@@ -64,6 +71,16 @@ int ncclReduceScatter(void*, void*, size_t, int, int, void*, cudaStream_t s) { r
 int ncclAllGather(void* from, char* to, size_t count, int type, Communicator* c, cudaStream_t s) {
   return collective(s, [=, size = count * SIZES[type]] {
     for (int i = 0; i < c->ranks; i++) memmove(to + i * size, from, size);
+  });
+}
+// nccl2 gathers into a list with a group of broadcasts, one from each rank.
+int ncclBroadcast(void* from, void* to, size_t count, int type, int root, Communicator* c, cudaStream_t s) {
+  size_t size = count * SIZES[type];
+  if (group_depth && root == c->rank) group_broadcast = {from, size};
+  if (!group_depth) return collective(s);
+  return transfer(group_sends, [=] {
+    auto [own, own_size] = group_broadcast;
+    collective(s, [=] { memmove(to, own, std::min(size, own_size)); });
   });
 }
 int ncclSend(char* from, size_t count, int type, int peer, Communicator* c, cudaStream_t s) {
@@ -89,6 +106,7 @@ int ncclGroupEnd() {
     for (auto& launch : *launches) launch();
     launches->clear();
   }
+  group_broadcast = {};
   return 0;
 }
 }
