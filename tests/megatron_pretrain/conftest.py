@@ -1,4 +1,4 @@
-"""These tests need `megatron.training`, and so Python 3.12: `make test-megatron` runs them."""
+"""These tests need `megatron.training`, which the package megatron-core contains."""
 
 from importlib.util import find_spec
 
