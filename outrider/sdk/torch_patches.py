@@ -23,13 +23,11 @@ class PatchTarget(NamedTuple):
     Attributes:
         path: `Class.method`, or a function of the module.
         needed_for: what is lost without it.
-        is_optional: a version without the class has nothing to observe.
     """
 
     module: str
     path: str
     needed_for: str
-    is_optional: bool = False
 
 
 _LOADER: Final = ("torch.utils.data.dataloader", "_BaseDataLoaderIter.__next__")
@@ -74,10 +72,10 @@ class Patch(enum.Enum):
 
     CUDA_CAPTURE_BEGIN = PatchTarget("torch.cuda", "CUDAGraph.capture_begin", _CAPTURES)
     CUDA_CAPTURE_END = PatchTarget("torch.cuda", "CUDAGraph.capture_end", _CAPTURES)
-    XPU_CAPTURE_BEGIN = PatchTarget("torch.xpu", "XPUGraph.capture_begin", _CAPTURES, True)
-    XPU_CAPTURE_END = PatchTarget("torch.xpu", "XPUGraph.capture_end", _CAPTURES, True)
-    CAPTURE_BEGIN = PatchTarget("torch.accelerator", "Graph.capture_begin", _CAPTURES, True)
-    CAPTURE_END = PatchTarget("torch.accelerator", "Graph.capture_end", _CAPTURES, True)
+    XPU_CAPTURE_BEGIN = PatchTarget("torch.xpu", "XPUGraph.capture_begin", _CAPTURES)
+    XPU_CAPTURE_END = PatchTarget("torch.xpu", "XPUGraph.capture_end", _CAPTURES)
+    CAPTURE_BEGIN = PatchTarget("torch.accelerator", "Graph.capture_begin", _CAPTURES)
+    CAPTURE_END = PatchTarget("torch.accelerator", "Graph.capture_end", _CAPTURES)
 
     DDP_PRE_FORWARD = PatchTarget(_DDP, "DistributedDataParallel._pre_forward", _WORK)
     DDP_POST_FORWARD = PatchTarget(_DDP, "DistributedDataParallel._post_forward", _WORK)
@@ -149,12 +147,11 @@ def install(patch: Patch, wrap: Callable[[Function], Function], *, again: bool =
     plain = inspect.getattr_static(owner, name, None)
     # A function would not replace a static method or a class method.
     if not callable(plain) or isinstance(plain, staticmethod | classmethod):
-        if owner is not None or not target.is_optional:
-            warn_once(
-                f"patch {patch.name}",
-                f"this version of {target.module} has no function {target.path}, which is needed "
-                f"for {target.needed_for}; training continues",
-            )
+        warn_once(
+            f"patch {patch.name}",
+            f"this version of {target.module} has no function {target.path}, which is needed "
+            f"for {target.needed_for}; training continues",
+        )
         return False
     setattr(owner, name, functools.wraps(plain)(wrap(plain)))
     _installed.add(patch)

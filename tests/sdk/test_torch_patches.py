@@ -41,12 +41,7 @@ def test_a_missing_function_is_logged_once(load, sdk_log, members):
     assert "transformers.trainer has no function Trainer.log, which is needed for the loss" in line
 
 
-@pytest.mark.parametrize(
-    ("patch", "module"),
-    [(Patch.TRANSFORMERS_LOG, None), (Patch.XPU_CAPTURE_BEGIN, SimpleNamespace())],
-    ids=["not loaded", "optional"],
-)
-def test_what_the_script_cannot_call_is_not_missed(load, sdk_log, patch, module):
-    load(patch, module)
-    assert not install(patch, doubled)
+def test_what_the_script_has_not_loaded_is_not_missed(load, sdk_log):
+    load(Patch.TRANSFORMERS_LOG, None)
+    assert not install(Patch.TRANSFORMERS_LOG, doubled)
     assert not sdk_log()

@@ -8,7 +8,7 @@ the device as a whole: both would hang together with it.
 Source: CUDA C++ Programming Guide, sections "Streams" and "Page-Locked Host Memory".
 
 Every call names its device, because a new thread is on device 0 and would open a context there. The
-calls are those of `torch.get_device_module`, which all supported versions of torch have.
+calls are those of `torch.get_device_module`.
 """
 
 import contextlib

@@ -162,8 +162,7 @@ def _own_parameters(module: Any) -> dict[int, Any]:
     found = {}
     for submodule in module.modules():
         state = submodule._get_fsdp_state() if hasattr(type(submodule), "_get_fsdp_state") else None
-        groups = getattr(state, "_fsdp_param_groups", None)  # earlier versions have one
-        for group in groups or filter(None, [getattr(state, "_fsdp_param_group", None)]):
+        for group in getattr(state, "_fsdp_param_groups", ()):
             for parameter in group.fsdp_params:
                 for name in ("_unsharded_param", "_sharded_post_forward_param"):
                     found[id(getattr(parameter, name, None))] = parameter.sharded_param
