@@ -159,15 +159,15 @@ def test_random_numbers_of_the_data(tmp_path, use, data, options, step, is_exact
     assert missing in line.partition("Not restored")[2]
 
 
+def collate(rows):
+    return torch.tensor([[float(row["x"])] * 3 for row in rows])
+
+
 @pytest.mark.xdist_group("frameworks")
 @pytest.mark.slow
 @pytest.mark.parametrize("batched", [False, True])
 def test_rows_that_a_mapped_stream_skips(tmp_path, use, batched):
     datasets = pytest.importorskip("datasets")
-
-    def collate(rows):
-        return torch.tensor([[float(row["x"])] * 3 for row in rows])
-
     rows = datasets.Dataset.from_dict({"x": list(range(SAMPLES))}).to_iterable_dataset(2)
     loader = use(rows.map(dict, batched=batched), num_workers=1, collate_fn=collate)
     is_same, lines = resume(tmp_path, loops.by_run, loader, 5)

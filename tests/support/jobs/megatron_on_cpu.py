@@ -39,6 +39,7 @@ def prepare(print):
         setattr(cuda, name, MagicMock(return_value=stream))
     cuda.manual_seed = torch.default_generator.manual_seed
     cuda.get_rng_state = cuda.random.get_rng_state = lambda *_, **__: torch.get_rng_state()
+    cuda.is_current_stream_capturing = lambda: False
     cuda.FloatTensor = torch.FloatTensor
     generators = megatron.core.tensor_parallel.random
     generators._set_cuda_rng_state = lambda state, **_: torch.set_rng_state(state)

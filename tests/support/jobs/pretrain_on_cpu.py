@@ -69,7 +69,6 @@ def prepare(print):
     cuda.get_device_properties = lambda *_: SimpleNamespace(major=9, total_memory=1 << 30)
     cuda.memory_stats = lambda *_, **__: defaultdict(int)
     cuda.memory.memory_stats = cuda.memory_stats
-    cuda.is_current_stream_capturing = lambda: False
     exchange = dist.all_to_all_single
     dist.all_to_all_single = lambda *tensors, **named: exchange(
         *tensors,
