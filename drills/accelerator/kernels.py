@@ -9,7 +9,7 @@ execution"; the operators are those with the tags `data_dependent_output` and
 """
 
 from collections.abc import Callable, Hashable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import torch
 
@@ -115,7 +115,8 @@ class Kernel:
             return (value.shape, value.stride(), value.dtype)
         if isinstance(value, list | tuple):
             return tuple(map(self._key, value))
-        return float if self._ignores_floats and type(value) is float else (type(value), value)
+        is_ignored = self._ignores_floats and type(value) is float
+        return cast(Hashable, float if is_ignored else (type(value), value))
 
     def _try_placeholders(self, given: dict[str, object], generator: Any = None) -> _Trial:
         try:

@@ -172,7 +172,8 @@ def _option[Function: Callable[..., Any]](
     """Return an option that can also be set by torchrun's variable, such as `PET_NNODES`."""
     long = next(name for name in names if name.startswith("--"))
     variable = f"PET_{long[2:].replace('-', '_').upper()}"
-    return click.option(*names, **{"envvar": variable} | settings)
+    settings.setdefault("envvar", variable)
+    return click.option(*names, **settings)
 
 
 def _built_in_options[Function: Callable[..., Any]](function: Function) -> Function:

@@ -166,13 +166,12 @@ def collate(rows):
 @pytest.mark.xdist_group("frameworks")
 @pytest.mark.slow
 @pytest.mark.parametrize("batched", [False, True])
-def test_rows_that_a_mapped_stream_skips(tmp_path, use, batched):
+def test_a_mapped_stream_skips_no_rows(tmp_path, use, batched):
     datasets = pytest.importorskip("datasets")
     rows = datasets.Dataset.from_dict({"x": list(range(SAMPLES))}).to_iterable_dataset(2)
     loader = use(rows.map(dict, batched=batched), num_workers=1, collate_fn=collate)
     is_same, lines = resume(tmp_path, loops.by_run, loader, 5)
-    assert is_same == batched
-    assert ["table of rows" in line for line in lines] == ([] if batched else [True]), lines
+    assert (is_same, lines) == (True, [])
 
 
 @pytest.mark.slow

@@ -246,8 +246,7 @@ class StreamDevice:
         self.first = next(iter(self._streams))
 
     def as_current(self) -> contextlib.AbstractContextManager[object]:
-        context: contextlib.AbstractContextManager[object]
-        context = self._module.device(self.first.index)
+        context: contextlib.AbstractContextManager[object] = self._module.device(self.first.index)
         return context
 
     def uuid(self) -> str | None:

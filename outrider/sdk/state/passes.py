@@ -21,7 +21,7 @@ from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import Order, drawing, own_generators
-from outrider.sdk.state.stream_replay import StreamReplay, is_replayed, skips_rows
+from outrider.sdk.state.stream_replay import StreamReplay, is_replayed
 from outrider.sdk.state.training_state import detached
 
 #: More steps than a loop makes of the batches that it has fetched ahead.
@@ -111,11 +111,6 @@ class OrderOnly:
         ):
             sampler.draws_at_once = had_begun
             iterator = make()
-        if loop is not None and skips_rows(position):
-            loop.report_inexact(
-                "the stream was at the end of a table of rows: after a `map` of single rows, "
-                "`datasets` skips the rest of that table. `map(.., batched=True)` does not"
-            )
         if loop is not None and sampler.unrecorded:
             loop.report_inexact("the sampler draws another order for this epoch", certain=True)
         elif loop is not None and loader.num_workers and not getattr(loader, "in_order", True):

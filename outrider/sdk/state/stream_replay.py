@@ -20,21 +20,6 @@ def is_replayed(position: dict[str, Any]) -> bool:
     )
 
 
-def skips_rows(position: Any) -> bool:
-    """Return whether a stream of `datasets` continues after the table of rows that it was in.
-
-    In `datasets` 4.7, a `map` of single rows saves only how far its source has been read.
-    """
-    if not isinstance(position, dict):
-        return isinstance(position, list) and any(map(skips_rows, position))
-    kind = str(position.get("type"))
-    if kind == "MappedExamplesIterable" and position.get("previous_state") is None:
-        source = position.get("examples_iterable") or {}
-        if source.get("type") == "ArrowExamplesIterable":
-            return bool(source.get("shard_example_idx"))
-    return kind != "RebatchedArrowExamplesIterable" and any(map(skips_rows, position.values()))
-
-
 class StreamReplay:
     """Fetches the batches that torchdata skips, the first with the generators that it had."""
 
