@@ -16,7 +16,7 @@ from detectors.ledger.views import IncidentView
 from outrider.config.alerts import AlertsConfig
 from outrider.deprecation import renamed_names
 from outrider.incidents import ResultDetail
-from outrider.system.tls import client_context
+from outrider.system.tls import client_context, system_context
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,7 +120,7 @@ def make_session(ca_file: str = "", connections: int = 64) -> aiohttp.ClientSess
     Raises:
         InputError: the file holds no certificate.
     """
-    context = client_context(ca_file, log) if ca_file else True
+    context = client_context(ca_file, log) if ca_file else system_context()
     connector = aiohttp.TCPConnector(ssl=context, limit=connections)
     return aiohttp.ClientSession(connector=connector, trust_env=False)
 

@@ -7,7 +7,6 @@ every second. Privileges: to read the files. Source: `outrider/parsers/train_log
 `outrider/parsers/training/nccl_rules.py`.
 """
 
-import json
 import math
 import os
 import re
@@ -44,6 +43,7 @@ from outrider.parsers.training.scanner import Scanner, to_signal
 from outrider.parsers.training.trailing_errors import TrailingErrorFinder
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, as_metric_value
+from outrider.system.nesting import load_json
 from outrider.system.safe_paths import open_users_file
 
 CHECK_SECONDS = 1.0
@@ -248,8 +248,8 @@ def parse_json_step(line: str) -> tuple[int, dict[str, float]] | None:
     if not line.startswith("{") or len(line) > 65536:
         return None
     try:
-        record = json.loads(line)
-    except ValueError, RecursionError:
+        record = load_json(line)
+    except ValueError:
         return None
     if not isinstance(record, dict):
         return None

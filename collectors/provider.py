@@ -8,7 +8,6 @@ API 2020-07-01, and `instance/compute/name`).
 """
 
 import calendar
-import json
 import time
 from email.utils import parsedate_to_datetime
 from typing import ClassVar, NamedTuple
@@ -26,6 +25,9 @@ from collectors.runtime.types import (
 )
 from outrider.config.collectors import CollectorsSection
 from outrider.protocol.wire import JsonObject
+from outrider.system.nesting import (
+    load_json,
+)
 
 POLL_SECONDS = 5.0
 FETCH_SECONDS = 4.0
@@ -162,8 +164,8 @@ class Provider(Collector):
 
 def _parse_object(text: str, name: str) -> JsonObject:
     try:
-        found = json.loads(text)
-    except ValueError, RecursionError:
+        found = load_json(text)
+    except ValueError:
         raise CollectorError(f"{name}: the answer is not JSON") from None
     if not isinstance(found, dict):
         raise CollectorError(f"{name}: the answer is not an object")

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -795,7 +795,9 @@ class Incident(msgspec.Struct, kw_only=True):
     def change(self, now: float, event: str, response: str | None = None) -> IncidentChange:
         """Return the change to publish, in which jobs have their names."""
         dead_ranks = self.details.dead_ranks
-        details = {name: getattr(self.details, name) for name in IncidentDetails.__struct_fields__}
+        details: dict[str, Any] = {
+            name: getattr(self.details, name) for name in IncidentDetails.__struct_fields__
+        }
         return IncidentChange(
             t=now,
             event=event,  # type: ignore[arg-type]

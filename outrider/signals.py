@@ -14,6 +14,9 @@ import msgspec
 from outrider.job_keys import job_key
 from outrider.rank_environment import OWNER_CHARS_MAX
 from outrider.restart_phases import RestartPhases
+from outrider.system.nesting import (
+    check_depth,
+)
 
 Layer = Literal["hardware", "communication", "application", "operator"]
 
@@ -270,8 +273,11 @@ def decode_batch(body: bytes) -> list[Signal]:
 
     Raises:
         msgspec.MsgspecError: the bytes are not a list of signals.
+        TooDeepError: the data of one is nested too deeply.
     """
-    return _DECODER.decode(body)
+    signals = _DECODER.decode(body)
+    check_depth(*[signal.data for signal in signals])
+    return signals
 
 
 #: Numbers beyond this are dropped: sums and differences of smaller ones stay finite.

@@ -9,9 +9,6 @@ from outrider.errors import InputError
 
 #: Of a file that is read whole, unless its reader allows more.
 FILE_BYTES_MAX: Final = 64 << 20
-#: Levels of lists, tables or elements that every reader takes. Real files have fewer than 20.
-NESTING_MAX: Final = 100
-TOO_DEEP: Final = f"is too deeply nested: the limit is {NESTING_MAX} levels"
 _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -65,22 +62,6 @@ def read_text(path: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
 def on_one_line(text: str) -> str:
     """Return text with escapes in place of line breaks and other control characters."""
     return _CONTROL.sub(lambda char: repr(char[0])[1:-1], text)
-
-
-def is_too_deep(data: object) -> bool:
-    """Return whether decoded JSON or TOML has more than `NESTING_MAX` levels."""
-    level = [data]
-    for _ in range(NESTING_MAX):
-        parts = (
-            container.values() if isinstance(container, dict) else container
-            for container in _containers(level)
-        )
-        level = [value for part in parts for value in part]
-    return bool(_containers(level))
-
-
-def _containers(values: list[object]) -> list[dict[object, object] | list[object]]:
-    return [value for value in values if isinstance(value, dict | list)]
 
 
 def _decodes(start: bytes, encoding: str) -> bool:

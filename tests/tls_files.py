@@ -3,13 +3,14 @@
 import http.client
 import shutil
 import socket
-import ssl
 import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+from outrider.system.tls import verifying_context
 
 _EC = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 _CONFIG = """[ca]
@@ -125,7 +126,7 @@ class Caller:
     """A connection of a client that trusts `ca`; `serial` is the server certificate's number."""
 
     def __init__(self, port: int, ca: Path) -> None:
-        context = ssl.create_default_context(cafile=ca)
+        context = verifying_context(str(ca))
         self._socket = context.wrap_socket(
             socket.create_connection(("127.0.0.1", port), 60), server_hostname="127.0.0.1"
         )

@@ -26,6 +26,9 @@ from outrider.system.kubernetes import (
     address_in_pod,
     decode_object,
 )
+from outrider.system.nesting import (
+    load_json,
+)
 
 __all__ = ["LIST_CHUNKS_MAX", "LIST_LIMIT", "Conflict", "Expired", "KubeApi", "Missing"]
 
@@ -169,7 +172,7 @@ class KubeApi:
                 if answer.status != 200:
                     raise _error(answer.status, await read_text(answer), path)
                 async for line in answer.content:
-                    event = json.loads(line)
+                    event = load_json(line)
                     status = event["object"]
                     if event["type"] == "ERROR":
                         if status.get("code") == 410:
@@ -181,7 +184,6 @@ class KubeApi:
             aiohttp.ClientError,
             OSError,
             ValueError,
-            RecursionError,
             LookupError,
             TypeError,
             AttributeError,
@@ -244,8 +246,8 @@ def _malformed_responses(path: str) -> Iterator[None]:
 
 def _error(status: int, text: str, path: str, retry_after: str | None = None) -> SchedulerError:
     try:
-        message = str(json.loads(text).get("message") or text)
-    except ValueError, AttributeError, RecursionError:
+        message = str(load_json(text).get("message") or text)
+    except ValueError, AttributeError:
         message = text
     reason = f"{path}: {status} {' '.join(message.split())[:200]}"
     if status in (401, 403):

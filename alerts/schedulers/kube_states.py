@@ -101,12 +101,12 @@ def _end_of(job: JsonObject) -> ScheduledJob | None:
     """Return how its controller has ended a job or is ending it, in that controller's words."""
     status = job.get("status") or {}
     found = [
-        (condition.get("type"), condition)
+        (condition.get("type", ""), condition)
         for condition in status.get("conditions") or ()
         if condition.get("status") == "True"
     ]
     volcano = status.get("state") or {}
-    for word, details in (*found, (volcano.get("phase"), volcano)):
+    for word, details in (*found, (volcano.get("phase", ""), volcano)):
         if (state := JOB_STATES.get(word)) is not None:
             return ScheduledJob(state=state, reason=condition_text(details) or word)
     return None

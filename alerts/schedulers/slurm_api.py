@@ -6,7 +6,6 @@ HTTP 200, in `errors`.
 """
 
 import asyncio
-import json
 import os
 import pwd
 import re
@@ -29,6 +28,9 @@ from detectors.core.leader.scheduler_view import ListedState
 from outrider.config.targets import SlurmTarget
 from outrider.parsers.text.hostlist import expand
 from outrider.protocol.wire import JsonObject
+from outrider.system.nesting import (
+    load_json,
+)
 
 #: Text in scontrol's errors -> (code, a later attempt may succeed).
 _ERRORS: Final = (
@@ -372,8 +374,8 @@ class RestApi(ScontrolApi):
         """Return the newest API version in the server's OpenAPI document."""
         if not self._version:
             try:
-                paths = json.loads(await self._get("/openapi/v3"))["paths"]
-            except ValueError, KeyError, TypeError, RecursionError:
+                paths = load_json(await self._get("/openapi/v3"))["paths"]
+            except ValueError, KeyError, TypeError:
                 reason = "slurmrestd returned no OpenAPI document"
                 raise SchedulerError(reason, "strange_answer", again=True) from None
             matches = (re.match(r"/slurm/(v\d+\.\d+\.\d+)/nodes", path) for path in paths)
@@ -428,13 +430,13 @@ def read_records(text: str, key: str, program: str) -> list[JsonObject]:
         SchedulerError: the answer reports errors, or has another format.
     """
     try:
-        answer = json.loads(text)
+        answer = load_json(text)
         errors = [
             str(error.get("error") or error.get("description") or error)
             for error in answer.get("errors") or ()
         ]
         records = answer.get(key)
-    except ValueError, AttributeError, RecursionError:
+    except ValueError, AttributeError:
         reason = f"the answer of {program} is not JSON"
         raise SchedulerError(reason, "strange_answer", again=True) from None
     if errors:

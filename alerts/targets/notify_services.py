@@ -17,6 +17,7 @@ from alerts.page_text import Page
 from alerts.sender import read_text
 from alerts.targets.chat_text import ChatFormat, escape, escape_link
 from outrider.protocol.wire import UNREADABLE
+from outrider.system.tls import system_context
 
 _PAGERDUTY: Final = "NotifyPagerDuty"
 _DINGTALK: Final = "NotifyDingTalk"
@@ -103,7 +104,7 @@ async def post_to_robot(service: Any, text: str) -> str:
                 url,
                 json=message,
                 params=query,
-                ssl=bool(service.verify_certificate),
+                ssl=system_context() if service.verify_certificate else False,
                 allow_redirects=False,
             ) as answer,
         ):

@@ -47,8 +47,8 @@ def prepare_for_fork() -> None:
     prototype = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_size_t)
     of_python = prototype(("PyObject_Malloc", ctypes.pythonapi))
     of_libc = prototype(("PyMem_RawMalloc", ctypes.pythonapi))
-    # To replace an entry of this cache writes to the page of its name. Renamed in Python 3.13.
-    (getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache)()
+    # To replace an entry of this cache writes to the page of its name.
+    sys._clear_internal_caches()
     gc.collect()
     release_free_memory()
     for size in range(16, 513, 16):  # the size classes of CPython's obmalloc.c

@@ -14,7 +14,7 @@ import structlog
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict
 
-from detectors.ledger.protocol import LedgerError, StoredIncident
+from detectors.ledger.protocol import LedgerError, StoredIncident, wait_and_clear
 from detectors.ledger.views import (
     ApprovalView,
     CouncilView,
@@ -259,13 +259,7 @@ class Feed:
 
     async def _wait_for_change(self) -> None:
         """Wait until the ledger changes, at most `UPDATE_SECONDS`."""
-        try:
-            # Not wait_for: in Python 3.11 it may swallow a cancellation.
-            async with asyncio.timeout(UPDATE_SECONDS):
-                await self._routes.news.wait()
-        except TimeoutError:
-            return
-        self._routes.news.clear()
+        await wait_and_clear(self._routes.news, UPDATE_SECONDS)
 
     async def _update(self) -> Update:
         """Read the present state. Return what has changed; all of it if the fleet has."""

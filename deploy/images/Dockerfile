@@ -1,9 +1,9 @@
 # Images for Outrider's agent and witnesses, from one build.
 #   docker build -f deploy/images/Dockerfile --target witness -t outrider-witness .
 #   docker build -f deploy/images/Dockerfile --target agent -t outrider-agent .
-# The base needs Python 3.11 or newer. INDEX: options of pip, such as
+# The base needs Python 3.15 or newer. INDEX: options of pip, such as
 # `--index-url URL` for a mirror.
-ARG BASE=docker.io/library/python:3.13-slim
+ARG BASE=docker.io/library/python:3.15-slim
 
 FROM ${BASE} AS build
 WORKDIR /src

@@ -19,8 +19,13 @@ from outrider.errors import InputError
 from outrider.pci_addresses import normal_pci, pci_function
 from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
+from outrider.system.nesting import (
+    TOO_DEEP,
+    TooDeepError,
+    load_json,
+)
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, unknown_keys
-from outrider.user_text import TOO_DEEP, is_too_deep, read_text
+from outrider.user_text import read_text
 
 #: The context has no key `job`, so it is unknown whether a job runs. `null` means that none runs.
 UNKNOWN: Final = "unknown"
@@ -290,13 +295,11 @@ def load_context(path: Path | None, note: Note = quiet) -> Context:
         return Context()
     text = read_text(path)
     try:
-        raw = json.loads(text)
-    except RecursionError:
+        raw = load_json(text)
+    except TooDeepError:
         raise InputError(TOO_DEEP, file=str(path)) from None
     except ValueError as error:
         raise InputError(f"is not JSON: {error}", file=str(path)) from None
-    if is_too_deep(raw):
-        raise InputError(TOO_DEEP, file=str(path))
     if not isinstance(raw, dict):
         raise InputError("must be a JSON object", file=str(path))
     context = make_context(raw, str(path))

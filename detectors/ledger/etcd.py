@@ -8,7 +8,6 @@ no call to etcd.
 
 import contextlib
 import sqlite3
-import ssl
 import time
 import uuid
 from pathlib import Path
@@ -51,6 +50,7 @@ from outrider.errors import InputError
 from outrider.formats import LaterFormatError
 from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
 from outrider.protocol.wire import JsonObject, Order
+from outrider.system.tls import verifying_context
 
 log = structlog.get_logger()
 
@@ -425,7 +425,7 @@ def _access_of(section: LedgerSection) -> EtcdAccess:
     tls = None
     if section.tls_ca or section.tls_cert:
         try:
-            tls = ssl.create_default_context(cafile=section.tls_ca or None)
+            tls = verifying_context(section.tls_ca)
             if section.tls_cert:
                 tls.load_cert_chain(section.tls_cert, section.tls_key)
         except OSError as error:  # also what `ssl` raises

@@ -15,6 +15,7 @@ import msgspec
 
 from detectors.ledger.protocol import LedgerError
 from outrider.protocol.wire import UNREADABLE, JsonObject
+from outrider.system.tls import system_context
 
 #: Timeout of one call, seconds. On a healthy cluster it takes 2-3 ms, an election 0.7-2 s.
 CALL_SECONDS = 3.0
@@ -72,9 +73,8 @@ class Etcd:
         self.revision = 0
 
     async def open(self) -> None:
-        tls = self._access.tls
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls if tls is not None else True)
+            connector=aiohttp.TCPConnector(ssl=self._access.tls or system_context())
         )
         if self._access.user:
             await self._log_in()

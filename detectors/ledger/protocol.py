@@ -488,7 +488,7 @@ class Ledger(Outbox, Protocol):
 async def wait_and_clear(event: asyncio.Event, timeout_seconds: float) -> bool:
     """Wait for an event and clear it. Return False after the timeout."""
     try:
-        async with asyncio.timeout(timeout_seconds):  # wait_for of 3.11 may swallow a cancellation
+        async with asyncio.timeout(timeout_seconds):
             await event.wait()
     except TimeoutError:
         return False

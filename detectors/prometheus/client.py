@@ -22,6 +22,7 @@ from outrider import __version__
 from outrider.config.prometheus import PrometheusSection
 from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import UNREADABLE
+from outrider.system.tls import verifying_context
 
 #: Decoded, an answer takes about ten times its size.
 ANSWER_BYTES_MAX: Final = 24 << 20
@@ -241,7 +242,7 @@ def _secret(path: str) -> str:
 def _tls_context(section: PrometheusSection) -> ssl.SSLContext:
     file = section.ca_file
     try:
-        context = ssl.create_default_context(cafile=file or None)
+        context = verifying_context(file)
         if file := section.cert_file:
             context.load_cert_chain(file, password="")
     except OSError as error:

@@ -18,8 +18,13 @@ from outrider.fleet_change import FLEET_CHANGE, FleetChange
 from outrider.host_names import HostNames
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal
+from outrider.system.nesting import (
+    TOO_DEEP,
+    TooDeepError,
+    check_depth,
+    load_json,
+)
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, shape_of, unknown_keys
-from outrider.user_text import TOO_DEEP
 
 #: Longer lines are refused: a dump inside a trace must not fill the memory.
 LINE_BYTES_MAX = 4 * 1024 * 1024
@@ -73,8 +78,8 @@ def read_header(line: bytes, file: str, number: int = 1, note: Note = quiet) -> 
         InputError: it is not a header, or it contradicts itself.
     """
     try:
-        raw = json.loads(line)
-    except RecursionError:
+        raw = load_json(line)
+    except TooDeepError:
         raise InputError(TOO_DEEP, file=file, line=number) from None
     except ValueError as error:
         raise InputError(f"is not JSON: {error}", file=file, line=number) from None
@@ -224,6 +229,7 @@ def read_signals(
     for number, line in enumerate(lines, first):
         try:
             signal = decode(line)
+            check_depth(signal.data)
         except UNREADABLE:
             if not line.strip():
                 continue
@@ -286,8 +292,8 @@ def _read_leniently(line: bytes, file: str, number: int, unread: UnknownKeys) ->
     if len(line) > LINE_BYTES_MAX:
         raise InputError(f"is longer than {LINE_BYTES_MAX} bytes", file=file, line=number)
     try:
-        raw = json.loads(line)
-    except RecursionError:
+        raw = load_json(line)
+    except TooDeepError:
         raise InputError(TOO_DEEP, file=file, line=number) from None
     except ValueError as problem:
         raise InputError(f"is not JSON: {problem}", file=file, line=number) from None
@@ -305,7 +311,7 @@ def _read_leniently(line: bytes, file: str, number: int, unread: UnknownKeys) ->
 
 def _convert_error(error: Exception, file: str, line: int) -> InputError:
     """Convert an error of msgspec, with its key if it names one."""
-    text = TOO_DEEP if isinstance(error, RecursionError) else str(error)
+    text = str(error)
     if match := _PATH.search(text):
         return InputError(text[: match.start()], file=file, line=line, key=match[1] or None)
     if match := re.search(r"required field `(\w+)`", text):

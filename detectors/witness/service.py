@@ -948,13 +948,10 @@ def run_witness(config: Config, name: str) -> None:
         assert task is not None
         for number in (signals.SIGTERM, signals.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-        replaced = None
         with contextlib.suppress(asyncio.CancelledError):
             try:
                 await witness.run()
             except* LedgerReplacedError as errors:
-                replaced = errors.exceptions[0]  # Python up to 3.11.3 would wrap one raised here
-        if replaced is not None:
-            raise replaced
+                raise errors.exceptions[0] from None
 
     asyncio.run(main())

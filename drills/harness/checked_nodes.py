@@ -20,7 +20,6 @@ from typing import Any, Final, NoReturn
 import torch
 
 from drills.accelerator import DEVICE_TYPE, backend
-from drills.harness.kernel import unshare_network
 from drills.harness.network import make_network
 from outrider.check_nodes.workloads import LOADS
 from outrider.cli.shell import load_command, main
@@ -88,7 +87,7 @@ def _be_node(parent: int, fault: str | None, options: list[str]) -> NoReturn:
     status = 3
     try:
         die_with_parent(parent)
-        unshare_network()
+        os.unshare(os.CLONE_NEWNET)
         os.kill(os.getpid(), signal.SIGSTOP)  # until all nodes have their links
         os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
         plant(fault)

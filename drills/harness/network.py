@@ -14,8 +14,6 @@ import subprocess
 from dataclasses import dataclass
 from typing import Literal, Protocol, cast
 
-from drills.harness.kernel import unshare_network
-
 #: Addresses of the bridge (host part 1) and the nodes (host part 10 + index) in the namespaces.
 #: The range is never routed (RFC 5737), so a configuration that is left names nobody's machine. Its
 #: upper half is for the services of Kubernetes. 192.0.2.0/24 is avoided: some sandboxes use it.
@@ -161,7 +159,7 @@ def make_network(wanted: str = "auto") -> tuple[Namespaces | Loopback, str]:
     try:
         if missing:
             raise OSError(f"missing commands: {', '.join(missing)}")
-        unshare_network()
+        os.unshare(os.CLONE_NEWNET)
         _ip("link", "set", "lo", "up")
         _ip("link", "add", "bridge0", "address", BRIDGE_MAC, "type", "bridge")
         _ip("addr", "add", f"{SUBNET}.1/{PREFIX_BITS}", "dev", "bridge0")

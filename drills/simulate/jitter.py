@@ -15,7 +15,11 @@ from typing import Any
 import numpy as np
 
 from outrider.errors import InputError
-from outrider.user_text import TOO_DEEP
+from outrider.system.nesting import (
+    TOO_DEEP,
+    TooDeepError,
+    load_json,
+)
 
 SCHEMA = "outrider.pause-scenario.v1"
 SHIPPED = ("pause_scenario", "pause_scenario_long")
@@ -93,7 +97,7 @@ def load_jitter(name: str) -> Jitter:
 
 def _scenario(text: str, name: str) -> Jitter:
     try:
-        table = json.loads(text)
+        table = load_json(text)
         if table["schema"] != SCHEMA:
             raise InputError(
                 f"schema must be {SCHEMA!r} (is {table['schema']!r})", file=name, key="schema"
@@ -122,7 +126,7 @@ def _scenario(text: str, name: str) -> Jitter:
         )
     except json.JSONDecodeError as error:
         raise InputError(f"is not JSON: {error.msg}", file=name, line=error.lineno) from None
-    except RecursionError:
+    except TooDeepError:
         raise InputError(TOO_DEEP, file=name) from None
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise InputError(f"is not a pause scenario: {error!r}", file=name) from None

@@ -15,7 +15,7 @@ import msgspec
 
 from outrider.check_nodes import nccl_log
 from outrider.check_nodes.records import WorkOutcome
-from outrider.system.linux import die_with_parent
+from outrider.system.linux import die_with_parent, memory_file
 
 #: How long a killed worker may take to release its GPU and ports. One in the driver never does.
 EXIT_SECONDS: Final = 2.0
@@ -32,7 +32,7 @@ async def run_in_worker(
         began: the monotonic time from which the failures of all tests of a step are counted.
     """
     began = time.monotonic() if began is None else began
-    with os.fdopen(os.memfd_create("nccl-log"), encoding="utf-8", errors="replace") as log_file:
+    with os.fdopen(memory_file("nccl-log"), encoding="utf-8", errors="replace") as log_file:
         reading, writing = os.pipe()
         parent = os.getpid()
         if (pid := os.fork()) == 0:

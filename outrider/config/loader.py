@@ -13,8 +13,13 @@ import msgspec
 
 from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import JsonObject
+from outrider.system.nesting import (
+    TOO_DEEP,
+    TooDeepError,
+    decode_within_limit,
+)
 from outrider.unknown_keys import hint
-from outrider.user_text import TOO_DEEP, is_too_deep, read_text
+from outrider.user_text import read_text
 
 #: Position of a value: names of keys, and indexes in a list of tables.
 KeyPath = tuple[str | int, ...]
@@ -45,18 +50,16 @@ def read_toml(path: Path) -> tuple[JsonObject, str]:
     """
     text = read_text(path)
     try:
-        table = tomllib.loads(text)
+        table = decode_within_limit(tomllib.loads, text)
     except tomllib.TOMLDecodeError as error:
         line = re.search(r"at line (\d+)", str(error))
         raise InputError(
             f"is not TOML: {error}", file=str(path), line=int(line[1]) if line else None
         ) from None
-    except RecursionError:
+    except TooDeepError:
         raise InputError(TOO_DEEP, file=str(path)) from None
     except ValueError:
         raise InputError("has a huge number", file=str(path)) from None
-    if is_too_deep(table):
-        raise InputError(TOO_DEEP, file=str(path))
     return table, text
 
 

@@ -1,7 +1,6 @@
 """A site's own failures as the input of a plan: their rate, repair times, and bursts."""
 
 import csv
-import json
 import math
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -15,7 +14,12 @@ from outrider.config.plan import PlanSection
 from outrider.errors import InputError
 from outrider.plan.calculation import RATES, FleetEstimates, FleetPlan, estimates, make_plan
 from outrider.reliability import DAY_SECONDS
-from outrider.user_text import TOO_DEEP, read_text
+from outrider.system.nesting import (
+    TOO_DEEP,
+    TooDeepError,
+    load_json,
+)
+from outrider.user_text import read_text
 
 #: Words of the column `event`: a node goes out of service, or comes back.
 EVENTS: Final = {"fault_start": 1, "down": 1, "fault_end": -1, "up": -1}
@@ -121,7 +125,7 @@ def read_history(path: Path, nodes: float | None) -> FailureHistory:
 
 def _read_report(text: str, path: Path) -> tuple[list[Event], float, float, float]:
     try:
-        report = json.loads(text)
+        report = load_json(text)
         events = [
             (float(outage[key]), str(outage["node"]), change)
             for outage in report["outages"]
@@ -136,7 +140,7 @@ def _read_report(text: str, path: Path) -> tuple[list[Event], float, float, floa
             float(report["until"]),
             float(report["nodes"]),
         )
-    except RecursionError:
+    except TooDeepError:
         raise InputError(TOO_DEEP, file=str(path)) from None
     except ValueError, KeyError, TypeError, AttributeError:
         raise InputError(f"is {_FORMS}", file=str(path)) from None

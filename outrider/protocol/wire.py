@@ -12,6 +12,10 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from outrider.system.nesting import (
+    TooDeepError,
+)
+
 #: First element of every heartbeat; another number is another format and is refused.
 HEARTBEAT_VERSION: Final = 1
 #: First byte of a heartbeat with a generation: a MessagePack array of eight elements.
@@ -49,9 +53,9 @@ BOOT_HEADER: Final = "Outrider-Boot"
 FORMAT: Final = 2
 #: HTTP header of a witness's acknowledgement: the format that it reads; absent: 1.
 FORMAT_HEADER: Final = "Outrider-Format"
-#: Errors that decoding untrusted bytes may raise. Input that is nested a thousand levels deep
-#: raises RecursionError, in unused fields too.
-UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+#: Errors that decoding untrusted bytes may raise. msgspec skips an unknown field whatever it holds,
+#: and raises RecursionError if that exhausts the stack.
+UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, TooDeepError, RecursionError)
 
 
 class WireError(ValueError):

@@ -4,10 +4,11 @@
 `alerts.schedulers.kube_api` with aiohttp. Source: Kubernetes API concepts.
 """
 
-import json
 import os
 from collections.abc import Mapping
 from typing import Any, Final
+
+from outrider.system.nesting import load_json
 
 #: Objects in one page of a list.
 LIST_LIMIT: Final = 500
@@ -31,8 +32,8 @@ def address_in_pod() -> str:
 def decode_object(answer: str | bytes) -> dict[str, Any]:
     """Return the object in an answer. Raises StrangeAnswerError."""
     try:
-        decoded = json.loads(answer)
-    except ValueError, RecursionError:
+        decoded = load_json(answer)
+    except ValueError:
         decoded = None
     if not isinstance(decoded, dict):
         raise StrangeAnswerError("the answer is not a JSON object")

@@ -1,6 +1,6 @@
-"""Linux calls that Python 3.11 does not wrap, or not in every build.
+"""Linux calls that Python does not wrap, or not in every build.
 
-conda's Python is built against an old C library, and has neither memory files nor pidfds.
+conda's and uv's builds are made for an old C library, and have neither memory files nor pidfds.
 """
 
 import contextlib
@@ -21,6 +21,7 @@ _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2  # linux/memfd.h
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT_SELF = 444, 445, 446
 _PR_SET_NO_NEW_PRIVS = 38
+_MS_REC_PRIVATE = 0x4000 | 1 << 18  # linux/mount.h
 #: linux/landlock.h: write to a file; remove, make and move entries; truncate, from version 3 on.
 _WRITE_FILE, _CHANGE_ENTRIES, _TRUNCATE = 0x2, 0x3FF0, 0x4000
 _IN_ACCESS, _IN_CLOSE_NOWRITE, _IN_ONESHOT = 0x1, 0x10, 0x80000000  # linux/inotify.h
@@ -70,12 +71,18 @@ def network_namespace(path: str) -> Iterator[None]:
     """Run this thread in the namespace of a /proc/PID/ns/net. Raises OSError."""
     with open("/proc/thread-self/ns/net", "rb") as own, open(path, "rb") as other:
         if is_foreign := not os.path.sameopenfile(own.fileno(), other.fileno()):
-            _checked(_libc.setns(other.fileno(), 0))
+            os.setns(other)
         try:
             yield
         finally:
             if is_foreign:
-                _checked(_libc.setns(own.fileno(), 0))
+                os.setns(own)
+
+
+def unshare_mounts() -> None:
+    """Give this process mounts of its own, which end with it and its children. Raises OSError."""
+    os.unshare(os.CLONE_NEWNS)
+    _checked(_libc.mount(None, b"/", None, _MS_REC_PRIVATE, None))
 
 
 def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:

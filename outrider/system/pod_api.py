@@ -2,7 +2,6 @@
 
 import http.client
 import json
-import ssl
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -12,6 +11,7 @@ from typing import Any, Final
 
 from outrider.errors import InputError
 from outrider.system.kubernetes import LIST_LIMIT, Listing, address_in_pod, decode_object
+from outrider.system.tls import verifying_context
 
 __all__ = ["ACCOUNT", "ANSWER_SECONDS", "LIST_LIMIT", "call", "list_all", "read_list", "watch"]
 
@@ -48,7 +48,7 @@ def _open(
     url = _address() + path
     try:
         token = (ACCOUNT / "token").read_text(encoding="ascii").strip()
-        trust = ssl.create_default_context(cafile=str(ACCOUNT / "ca.crt"))
+        trust = verifying_context(str(ACCOUNT / "ca.crt"))
     except OSError as error:
         raise InputError(f"cannot be read: {error.strerror}", file=str(ACCOUNT)) from None
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}

@@ -6,6 +6,7 @@ file, and reloads them if they changed. Open connections keep what they have. Un
 nothing.
 """
 
+import functools
 import ssl
 import threading
 from collections import Counter
@@ -194,6 +195,34 @@ def server_context(
     )
 
 
+def verifying_context(ca_file: str = "") -> ssl.SSLContext:
+    """Return a client's context that verifies chain, name and dates, and never reloads its file.
+
+    Args:
+        ca_file: PEM file with the only authorities to trust; empty: the system's.
+
+    Raises:
+        OSError: the file has no certificate.
+    """
+    return _lenient(ssl.create_default_context(cafile=ca_file or None))
+
+
+@functools.cache
+def system_context() -> ssl.SSLContext:
+    """Return the shared context of clients that trust the system's authorities."""
+    return verifying_context()
+
+
+def _lenient(context: ssl.SSLContext) -> ssl.SSLContext:
+    """Accept certificates without the extensions that RFC 5280 asks for, as curl and Go do.
+
+    An authority from a plain `openssl req -x509` has no key usage, and many BMCs have none.
+    """
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    return context
+
+
 def client_context(
     ca_file: str, log: EventLog | None = None, cert_file: str = "", key_file: str = ""
 ) -> ReloadingContext:
@@ -269,8 +298,7 @@ def _load_server(cert_file: str, key_file: str) -> tuple[ssl.SSLContext, Validit
             f"is open to everybody (mode {mode & 0o777:03o}): chmod 600", file=key_file
         )
     try:
-        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context = _lenient(ssl.create_default_context(ssl.Purpose.CLIENT_AUTH))
         # Without `password` an encrypted key would make OpenSSL ask at the terminal, and wait.
         context.load_cert_chain(cert_file, key_file, password=lambda: "")
         return context, _test_handshake(context, cert_file)
@@ -283,10 +311,9 @@ def _load_server(cert_file: str, key_file: str) -> tuple[ssl.SSLContext, Validit
 
 def _load_client(ca_file: str) -> tuple[ssl.SSLContext, Validity | None]:
     try:
-        context = ssl.create_default_context(cafile=ca_file or None)
+        context = verifying_context(ca_file)
     except (OSError, ssl.SSLError) as error:
         raise InputError(f"holds no certificate: {_reason(error)}", file=ca_file) from None
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
     periods = (
         [validity_of(certificate) for certificate in context.get_ca_certs()] if ca_file else []
     )

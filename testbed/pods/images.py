@@ -87,7 +87,12 @@ def write_base(base: Path) -> None:
     modules = [str(library / "lib-dynload" / path.name) for path in copied]
     shared = set(re.findall(r"\s(/\S+) \(", _output("ldd", str(python), *_TOOLS, *modules)))
     shared |= set(re.findall(_EXPECTED, _output("ldconfig", "-p")))
-    for file in (python, *_TOOLS, *shared, *Path("/usr/share/python-wheels").glob("*")):
+    for file in (
+        str(python),
+        *_TOOLS,
+        *shared,
+        *map(str, Path("/usr/share/python-wheels").glob("*")),
+    ):
         Path(f"{base}{file}").parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, f"{base}{file}")
     (base / "bin" / "python3").symlink_to(python)

@@ -19,7 +19,7 @@ from collectors.agent.once import read_once
 from collectors.agent.uplink.order_filter import OrderFilter
 from collectors.runtime.call_status import ActiveCall, CallStatus, create_status_memory
 from collectors.runtime.discovery import DiscoveredCollectors
-from collectors.runtime.fork_server import start_fork_server
+from collectors.runtime.fork_server import restart_fork_server
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, read_exit_code
 from collectors.runtime.types import ChangeFilter, CollectorContext, Counters, RateLimiter
 from outrider.config.collectors import CollectorsSection
@@ -501,7 +501,7 @@ def test_read_once_survives_a_worker_that_still_writes(
         real(path, **more)
 
     monkeypatch.setattr(os, "rmdir", rmdir)
-    fork_server = start_fork_server()
+    fork_server = restart_fork_server()
     context = CollectorContext(node="n1", boot="", state_dir="", section=CollectorsSection())
     assert read_once(DiscoveredCollectors(off=["host"]), fork_server, context)[0].state == "off"
     assert left and list(tmp_path.iterdir()) == []

@@ -14,7 +14,7 @@ import runtime_samples
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.supervisor import Supervisor
 from collectors.runtime.discovery import DiscoveredCollectors, discover_collectors
-from collectors.runtime.fork_server import start_fork_server
+from collectors.runtime.fork_server import restart_fork_server
 from collectors.runtime.types import Collector, CollectorContext
 from outrider.config.collectors import CollectorsSection
 from outrider.errors import InputError
@@ -31,7 +31,7 @@ class Bench:
         self.mood = folder / "mood"
         self.signals: list[Signal] = []
         self.failures: list[BaseException] = []
-        fork_server = start_fork_server()
+        fork_server = restart_fork_server()
         self.loop = EventLoop(self.failures.append)
         context = CollectorContext(
             node="n1", boot="b", state_dir=str(folder), section=CollectorsSection()

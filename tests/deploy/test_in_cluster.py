@@ -75,7 +75,7 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[NodesApi]:
     (tmp_path / "token").write_text("secret")
     monkeypatch.setattr(pod_api, "ACCOUNT", tmp_path)
     # The request itself is checked; the certificate would need an authority of its own.
-    monkeypatch.setattr(pod_api.ssl, "create_default_context", lambda **_: None)
+    monkeypatch.setattr(pod_api, "verifying_context", lambda _: None)
     plain = pod_api._address
     monkeypatch.setattr(pod_api, "_address", lambda: plain().replace("https:", "http:"))
     yield server

@@ -5,19 +5,16 @@ import gzip
 import json
 import lzma
 import random
-import shutil
-import subprocess
 from collections.abc import Callable
+from compression import zstd
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
 from support.in_process import outrider
 
 from detectors.inspect.command import inspect
-from detectors.inspect.input import sources
 from detectors.inspect.input.kinds import KINDS, guess_kind
 from detectors.inspect.input.sources import LINE_BYTES_MAX, Source
 from detectors.inspect.output.terminal_text import _with_names
@@ -124,31 +121,15 @@ def test_reads_gzip_and_standard_input(log: Path, tmp_path: Path) -> None:
 
 def test_reads_zstd(log: Path, tmp_path: Path) -> None:
     file = tmp_path / "kernel.log.zst"
-    file.write_bytes(pack_zstd(log.read_bytes()))
+    file.write_bytes(zstd.compress(log.read_bytes()))
     for path, stdin in ((file, None), ("-", file.read_bytes())):
         status, found, _ = run(path, "--json", stdin=stdin)
         assert status == 1 and found[0]["fault"] == "gpu.fallen_off_bus"
 
 
-def test_names_what_reads_zstd_if_nothing_can(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sources, "import_module", Mock(side_effect=ImportError))
-    monkeypatch.setenv("PATH", str(tmp_path))
-    path = tmp_path / "log.zst"
-    path.write_bytes(b"\x28\xb5\x2f\xfd" + bytes(99))
-    assert "install the program zstd" in str(call(path, "--json").exception)
-
-
-def pack_zstd(content: bytes) -> bytes:
-    if shutil.which("zstd") is None:
-        pytest.skip("zstd is not installed")
-    return subprocess.check_output(["zstd", "-qc"], input=content)
-
-
 @pytest.mark.slow(quick=["gzip"])
 @pytest.mark.parametrize(
-    "pack", [gzip.compress, lzma.compress, pack_zstd], ids=["gzip", "xz", "zstd"]
+    "pack", [gzip.compress, lzma.compress, zstd.compress], ids=["gzip", "xz", "zstd"]
 )
 def test_analyzes_what_a_cut_archive_still_holds(
     tmp_path: Path, pack: Callable[[bytes], bytes]
@@ -188,7 +169,7 @@ def test_reads_folder_of_several_kinds_and_skips_other_files(log: Path, tmp_path
         ("cut.gz", gzip.compress(LOST.encode(), mtime=0)[:9], "damaged packed data"),
         ("notgz.gz", b"\x1f\x8bnot gzip at all", "damaged packed data"),
         ("chat", b"INFO good morning\nINFO good night\n", "no line that Outrider knows"),
-        ("log.zst", b"\x28\xb5\x2f\xfd" + bytes(99), "zstd"),
+        ("log.zst", b"\x28\xb5\x2f\xfd" + b"a" * 99, "damaged packed data"),
         ("cut.xz", lzma.compress(LOST.encode())[:20], "damaged packed data"),
         ("cut.bz2", b"BZh91AY&SY" + b"a" * 90, "damaged packed data"),
         ("logs.zip", b"PK\x03\x04" + b"a" * 90, "archive"),

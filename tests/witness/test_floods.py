@@ -17,7 +17,7 @@ from detectors.ledger.views import SiteStatus
 from detectors.witness.api import server
 from detectors.witness.api.server import Access, HttpRoutes, Role, answer, serve
 from outrider.config.site import Config
-from outrider.system.tls import server_context
+from outrider.system.tls import server_context, verifying_context
 
 TOKEN = "a" * 32
 
@@ -71,7 +71,7 @@ async def listener(
         ca = authority(tmp_path, "ca")
         cert, key = signed(tmp_path, ca)
         tls = server_context(str(cert), str(key))
-        client = ssl.create_default_context(cafile=ca)
+        client = verifying_context(str(ca))
     runner = await serve(pages.application(1 << 20), "127.0.0.1", 0, tls, pages.connections)
     yield Listener(pages, runner.addresses[0][1], client)
     await runner.cleanup()

@@ -6,7 +6,6 @@ signals are limited.
 """
 
 import contextlib
-import json
 import os
 import re
 import socket
@@ -46,6 +45,10 @@ from outrider.protocol.local_socket.rank import (
 )
 from outrider.protocol.wire import UNREADABLE, Order
 from outrider.signals import KINDS, JobOwner
+from outrider.system.nesting import (
+    check_depth,
+    load_json,
+)
 from outrider.timeout_order import SiteTimeouts
 from outrider.token_bucket import TokenBucket
 
@@ -83,13 +86,12 @@ _OCTAL = re.compile(r"\\([0-7]{3})")
 _PEER = struct.Struct("3i")
 
 
-def decode_line(line: bytes, frames: int = 200) -> ClientLine:
-    """Decode a client's line, using up `frames` stack frames first.
-
-    This rejects nesting that is too deep for a witness, which decodes at a greater stack depth. One
-    such signal would make the witness refuse its whole batch.
-    """
-    return decode_line(line, frames - 1) if frames else _decode(line, ClientLine)
+def decode_line(line: bytes) -> ClientLine:
+    """Decode a client's line. Raises ValueError, or one of `UNREADABLE`."""
+    message = _decode(line, ClientLine)
+    if message.event is not None:
+        check_depth(message.event.data)  # or a witness would refuse the whole batch
+    return message
 
 
 class ConnectionHandler(Protocol):
@@ -569,5 +571,5 @@ class LocalSocketServer:
 def _decode[Message](line: bytes, kind: type[Message]) -> Message:
     """Decode a message. Accepts NaN and Infinity, which Python's `json` writes."""
     if b"NaN" in line or b"Infinity" in line:
-        return msgspec.convert(json.loads(line), kind)
+        return msgspec.convert(load_json(line), kind)
     return msgspec.json.decode(line, type=kind)

@@ -1,6 +1,5 @@
 """Analyze flight records, stack dumps and NCCL RAS output, all dumps of one kind together."""
 
-import json
 import re
 from collections import Counter
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from outrider.parsers.dumps.flight import DUMP_BYTES_MAX, make_dump, read_json, 
 from outrider.parsers.dumps.stacks import StackDump, parse_stacks
 from outrider.parsers.tools.ras import RasPoll, RasRank, is_ras, parse_ras
 from outrider.signals import Subject
+from outrider.system.nesting import load_json
 
 #: A rank in a path, the surest form first. The recorder writes `<prefix><rank>`; collectors add
 #: endings.
@@ -136,8 +136,8 @@ def _ras_polls(source: Source) -> list[RasPoll]:
 def _behind_prefix(line: str) -> Any:
     """Return the object behind a time stamp or another prefix; the line if there is none."""
     try:
-        return json.loads(line[line.index("{") :])
-    except ValueError, RecursionError:
+        return load_json(line[line.index("{") :])
+    except ValueError:
         return line
 
 

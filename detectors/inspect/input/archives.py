@@ -1,15 +1,13 @@
 """Read the files in tar and zip archives, within limits for their number and size."""
 
-import lzma
 import tarfile
 import zipfile
-import zlib
 from collections.abc import Iterator
 from functools import partial
 from pathlib import PurePosixPath
 from typing import IO, Final, NamedTuple, Self, cast
 
-from detectors.inspect.input.sources import CHUNK_BYTES, Source
+from detectors.inspect.input.sources import CHUNK_BYTES, UNPACK_ERRORS, Source
 from detectors.inspect.input.spool import Extent, InputSpool
 from outrider.errors import InputError
 
@@ -21,8 +19,8 @@ ENTRIES_MAX: Final = 40_000
 _HEADER_BYTES_MAX: Final = 1 << 20
 #: `zipfile` raises RuntimeError for an encrypted member, and its subclass for an unknown method.
 _DAMAGE: Final = (
-    *(tarfile.TarError, zipfile.BadZipFile, zlib.error, lzma.LZMAError),
-    *(EOFError, OSError, RuntimeError, ValueError),
+    *(tarfile.TarError, zipfile.BadZipFile, *UNPACK_ERRORS),
+    *(OSError, RuntimeError, ValueError),
 )
 
 

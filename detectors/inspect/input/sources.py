@@ -9,11 +9,9 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Set
-from contextlib import suppress
+from compression import zstd
 from copy import copy
-from importlib import import_module
 from pathlib import Path
-from threading import Thread
 from typing import Any, BinaryIO, Final, cast
 
 from detectors.inspect.input.spool import Extent
@@ -25,10 +23,8 @@ from outrider.user_text import encoding_of
 
 _CHUNK_BYTES: Final = 1 << 16
 _ZSTD: Final = b"\x28\xb5\x2f\xfd"
-
-
-class NoUnpackerError(Exception):
-    """Neither Python nor an installed program can unpack a file; the text names what could."""
+#: What damaged packed data raises, apart from OSError.
+UNPACK_ERRORS: Final = (EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError)
 
 
 class Unpacked(io.BufferedIOBase):
@@ -50,7 +46,7 @@ class Unpacked(io.BufferedIOBase):
         """Return `size` bytes, fewer at the end.
 
         Raises:
-            OSError, EOFError, zlib.error, lzma.LZMAError: there is no valid data at all.
+            OSError, or one of `UNPACK_ERRORS`: there is no valid data at all.
         """
         assert size is not None and size > 0
         parts = []
@@ -58,7 +54,7 @@ class Unpacked(io.BufferedIOBase):
         while left > 0 and self.damage is None:
             try:
                 part = cast(Any, self._packed).read1(left)
-            except (EOFError, OSError, zlib.error, lzma.LZMAError) as error:
+            except (OSError, *UNPACK_ERRORS) as error:
                 if not self._has_data:
                     raise
                 self.damage = str(error)
@@ -78,11 +74,7 @@ class Unpacked(io.BufferedIOBase):
 
 
 def unpack(raw: io.RawIOBase) -> BinaryIO:
-    """Return a stream of a file's content, packed or not.
-
-    Raises:
-        NoUnpackerError: nothing here can unpack it.
-    """
+    """Return a stream of a file's content, packed or not."""
     stream = cast(BinaryIO, io.BufferedReader(raw, _CHUNK_BYTES))
     magic = cast(Any, stream).peek(6)[:6]
     if magic[:2] == b"\x1f\x8b":
@@ -92,64 +84,10 @@ def unpack(raw: io.RawIOBase) -> BinaryIO:
     elif magic == b"\xfd7zXZ\x00":
         packed = lzma.LZMAFile(stream)  # noqa: SIM115 - the caller closes it
     elif magic[:4] == _ZSTD:
-        packed = _open_zstd(stream)
+        packed = zstd.ZstdFile(stream)
     else:
         return stream
     return cast(BinaryIO, Unpacked(packed, stream))
-
-
-def _open_zstd(stream: BinaryIO) -> Any:
-    with suppress(ImportError):  # Python 3.14 and later
-        return import_module("compression.zstd").ZstdFile(stream)
-    from shutil import which
-
-    program = which("zstd")
-    if program is None:
-        raise NoUnpackerError("is packed with zstd: install the program zstd, which reads it")
-    return io.BufferedReader(_Program(program, stream), _CHUNK_BYTES)
-
-
-class _Program(io.RawIOBase):
-    """What the program zstd makes of a stream, through two pipes of the system's size."""
-
-    def __init__(self, program: str, stream: BinaryIO) -> None:
-        from subprocess import DEVNULL, PIPE, Popen  # slow to import, and seldom needed
-
-        command = [program, "-dcq"]
-        self._process = Popen(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL)
-        self._stream = stream
-        self._feeder = Thread(target=self._feed, daemon=True)
-        self._feeder.start()
-
-    def _feed(self) -> None:
-        assert self._process.stdin is not None
-        # The program ends early if the data is damaged, or if no more of it is wanted.
-        with suppress(OSError, ValueError), self._process.stdin as stdin:
-            while chunk := self._stream.read(_CHUNK_BYTES):
-                stdin.write(chunk)
-
-    def readable(self) -> bool:
-        """Return True."""
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        """Read what the program has written; wait for more if that is nothing."""
-        assert self._process.stdout is not None
-        count: int = cast(Any, self._process.stdout).readinto1(buffer)
-        if count == 0 and self._process.wait() != 0:
-            raise EOFError("zstd could not read all of it")
-        return count
-
-    def close(self) -> None:
-        """End the program."""
-        if not self.closed:
-            assert self._process.stdout is not None
-            self._process.kill()
-            self._process.stdout.close()
-            self._process.wait()
-            self._feeder.join(timeout=1.0)  # it may wait for standard input
-            self._stream.close()
-        super().close()
 
 
 #: A block fits into the processor's cache.
@@ -457,9 +395,7 @@ class _InputErrors:
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if error is not None and self._stream is not None:
             self._stream.close()
-        if isinstance(error, NoUnpackerError):
-            raise InputError(str(error), file=self._name) from None
-        if isinstance(error, EOFError | zlib.error | gzip.BadGzipFile | lzma.LZMAError) or (
+        if isinstance(error, (*UNPACK_ERRORS, gzip.BadGzipFile)) or (
             isinstance(error, OSError) and str(error) == "Invalid data stream"  # bz2
         ):
             raise InputError(f"is damaged packed data: {error}", file=self._name) from None

@@ -4,7 +4,6 @@ import io
 from collections.abc import Iterable
 from dataclasses import dataclass
 from tempfile import SpooledTemporaryFile
-from threading import Lock
 from typing import IO, Any, Final, Self
 
 #: More than this goes to a file without a name in `TMPDIR`.
@@ -16,7 +15,6 @@ class Extent:
     """A range of bytes in a spool."""
 
     file: IO[bytes]
-    lock: Lock
     start: int
     size_bytes: int
 
@@ -31,8 +29,6 @@ class InputSpool:
     def __init__(self) -> None:
         self._file = SpooledTemporaryFile(_MEMORY_BYTES_MAX)  # noqa: SIM115 - see __exit__
         self._size_bytes = 0
-        # The program that unpacks zstd is fed by a thread, which may read while another writes.
-        self._lock = Lock()
 
     def __enter__(self) -> Self:
         return self
@@ -44,10 +40,9 @@ class InputSpool:
         """Store some bytes, which may themselves be read from this spool."""
         start = self._size_bytes
         for chunk in chunks:
-            with self._lock:
-                self._file.seek(self._size_bytes)
-                self._size_bytes += self._file.write(chunk)
-        return Extent(self._file, self._lock, start, self._size_bytes - start)
+            self._file.seek(self._size_bytes)
+            self._size_bytes += self._file.write(chunk)
+        return Extent(self._file, start, self._size_bytes - start)
 
 
 class _ExtentReader(io.RawIOBase):
@@ -68,9 +63,8 @@ class _ExtentReader(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         extent = self._extent
-        with extent.lock:
-            extent.file.seek(extent.start + self._position)
-            data = extent.file.read(max(min(len(buffer), extent.size_bytes - self._position), 0))
+        extent.file.seek(extent.start + self._position)
+        data = extent.file.read(max(min(len(buffer), extent.size_bytes - self._position), 0))
         buffer[: len(data)] = data
         self._position += len(data)
         return len(data)

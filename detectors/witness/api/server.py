@@ -45,6 +45,9 @@ from outrider.fleet import Fleet
 from outrider.protocol.credentials import EVERY_NODE, NodeCredential, NodeKeys
 from outrider.protocol.wire import UNREADABLE, JsonObject
 from outrider.system.gzip_responses import accepts_gzip, to_gzip
+from outrider.system.nesting import (
+    decode_within_limit,
+)
 
 log = structlog.get_logger()
 
@@ -669,7 +672,7 @@ async def small_body(request: web.Request) -> JsonObject:
     if (request.content_length or 0) > SMALL_BYTES_MAX:
         raise Refusal(413, "size", f"at most {SMALL_BYTES_MAX} bytes")
     try:
-        body = msgspec.json.decode(await request.read())
+        body = decode_within_limit(msgspec.json.decode, await request.read())
     except UNREADABLE:
         raise Refusal(400, "format", "the body is not JSON") from None
     if not isinstance(body, dict):

@@ -12,6 +12,9 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from outrider.signals import Signal, SignalData, decode_batch
+from outrider.system.nesting import (
+    check_depth,
+)
 
 #: Ranks of one job; a larger world size is a broken environment.
 WORLD_MAX: Final = 200_000
@@ -82,6 +85,7 @@ class BatchDecoder:
             if known == encoded:
                 return data
         data = msgspec.msgpack.decode(encoded, type=SignalData)
+        check_depth(data)
         _checked(data)
         if "nodes" in data:
             data = self._from_nodes(data)

@@ -32,6 +32,7 @@ from detectors.ledger.protocol import (
     Ledger,
     LedgerError,
     OutboxRow,
+    wait_and_clear,
 )
 from detectors.ledger.views import CouncilView, read_leader_state, read_view
 from detectors.witness.engine_runner import EngineRunner, start_of, urgency
@@ -430,13 +431,7 @@ class Leader:
 
     async def _sleep_until(self, until: float) -> None:
         """Sleep until a time or until woken."""
-        seconds = max(0.0, until - self._clock.monotonic())
-        try:
-            async with asyncio.timeout(seconds):  # wait_for of 3.11 may swallow a cancellation
-                await self.wake.wait()
-        except TimeoutError:
-            return
-        self.wake.clear()
+        await wait_and_clear(self.wake, max(0.0, until - self._clock.monotonic()))
 
     def _next_turn(self, now: float) -> float:
         if self.backlog:

@@ -10,6 +10,7 @@ import msgspec
 
 from outrider.config.power import PowerSection
 from outrider.protocol.wire import UNREADABLE
+from outrider.system.tls import verifying_context
 
 ANSWER_BYTES_MAX: Final = 1 << 20
 #: What a read raises if a BMC is absent, slow, refuses the login, or answers something else.
@@ -62,7 +63,7 @@ class RedfishClient:
 
     def _open(self) -> aiohttp.ClientSession:
         section = self._section
-        context = ssl.create_default_context(cafile=section.ca_file or None)
+        context = verifying_context(section.ca_file)
         if not section.check_certificates:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

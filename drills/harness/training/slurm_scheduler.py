@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from drills.harness.kernel import unshare_mounts
 from drills.harness.processes import END_SECONDS, DrillError, send_signal, until
 from drills.harness.slurm import PROGRAMS, Slurm, missing_program, write_slurm_files
 from drills.harness.training.nodes import DrillNode
 from drills.harness.training.scheduler import DrillScheduler
 from drills.harness.training.site import JOB, WORLD, Site
+from outrider.system.linux import unshare_mounts
 
 __all__ = ["PROGRAMS", "SPARES", "SlurmDaemons", "missing_program", "write_slurm_files"]
 

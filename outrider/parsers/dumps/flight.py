@@ -15,7 +15,6 @@ Sources: `ProcessGroupNCCL::endCoalescing`, and dumps of PyTorch 2.14.
 """
 
 import io
-import json
 import pickle
 import pickletools
 import re
@@ -29,7 +28,11 @@ import msgspec
 from msgspec.structs import replace
 
 from outrider.errors import InputError
-from outrider.user_text import TOO_DEEP
+from outrider.system.nesting import (
+    TOO_DEEP,
+    TooDeepError,
+    load_json,
+)
 
 #: Largest dump that is read: 2000 entries with frames are about 5 MB.
 DUMP_BYTES_MAX: Final = 512 << 20
@@ -165,7 +168,7 @@ def read_json(
         InputError: a line is not JSON, and `invalid` is not given; or it is nested too deeply.
     """
     try:
-        whole = json.loads(text)
+        whole = load_json(text)
         return (
             whole
             if isinstance(whole, list)
@@ -174,7 +177,7 @@ def read_json(
             and "entries" in whole[0]
             else [whole]
         )
-    except RecursionError:
+    except TooDeepError:
         raise InputError(TOO_DEEP, file=file) from None
     except ValueError:
         pass
@@ -183,8 +186,8 @@ def read_json(
         if not line.strip():
             continue
         try:
-            found.append(json.loads(line))
-        except RecursionError:
+            found.append(load_json(line))
+        except TooDeepError:
             raise InputError(TOO_DEEP, file=file, line=number) from None
         except ValueError:
             if invalid is None:

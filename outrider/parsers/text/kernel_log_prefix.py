@@ -18,6 +18,9 @@ from functools import lru_cache
 from typing import Any, Final
 
 from outrider.parsers.text.prefixes import RANK_TAG, stamp
+from outrider.system.nesting import (
+    load_json,
+)
 
 _MONTHS: Final = {
     name: number
@@ -316,8 +319,8 @@ def _journal_json(line: str, user_records: bool) -> KernelRecord | None:
     identifier, so that word is put back.
     """
     try:
-        entry = json.loads(line)
-    except ValueError, RecursionError:
+        entry = load_json(line)
+    except ValueError:
         return None
     if not isinstance(entry, dict) or entry.get("_TRANSPORT", "kernel") != "kernel":
         return None

@@ -25,6 +25,9 @@ import msgspec
 from outrider.parsers.text.kernel_log_prefix import begins_as_kernel_message, split_record
 from outrider.parsers.text.prefixes import visible_text
 from outrider.protocol.wire import UNREADABLE
+from outrider.system.nesting import (
+    load_json_at,
+)
 
 #: Non-empty lines at the beginning of a log by which its form is recognised.
 LINES_TRIED: Final = 200
@@ -281,13 +284,12 @@ class _JsonExport:
 
     @classmethod
     def _records(cls, text: str) -> Iterator[object]:
-        decode = json.JSONDecoder().raw_decode
-        with suppress(ValueError, RecursionError):
+        with suppress(ValueError):
             before = cls._LIST.search(text)
             for entry in () if before else cls._ENTRY.finditer(text):
-                yield {"ts": entry[1], "line": decode(text, entry.end())[0]}
+                yield {"ts": entry[1], "line": load_json_at(text, entry.end())[0]}
             while before:
-                record, end = decode(text, before.end())
+                record, end = load_json_at(text, before.end())
                 yield record
                 before = cls._COMMA.match(text, end)
 

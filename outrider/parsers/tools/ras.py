@@ -5,12 +5,12 @@ operations, so healthy ranks may differ for a moment: only the same lag in two p
 rank below the count that most ranks reached lags; one above it does not.
 """
 
-import json
 import re
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from outrider.protocol.wire import JsonObject
+from outrider.system.nesting import load_json_at
 
 RANKS_MAX: Final = 200_000
 LINE_CHARS_MAX: Final = 1000
@@ -209,7 +209,6 @@ def _add_rank(
 
 
 def _parse_json(text: str) -> list[RasPoll]:
-    decoder = json.JSONDecoder()
     polls = []
     at = 0
     while at < len(text):
@@ -218,8 +217,8 @@ def _parse_json(text: str) -> list[RasPoll]:
         if at >= len(text):
             break
         try:
-            raw, end = decoder.raw_decode(text, at)
-        except ValueError, RecursionError:
+            raw, end = load_json_at(text, at)
+        except ValueError:
             break
         if isinstance(raw, dict):
             polls.append(_make_poll(raw, text.count("\n", 0, at) + 1))

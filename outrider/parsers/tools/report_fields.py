@@ -11,7 +11,6 @@ ibstat(8).
 """
 
 import csv
-import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -19,7 +18,12 @@ from typing import Any, Final, NamedTuple
 from xml.parsers import expat
 
 from outrider.parsers.text.parallel_shell import outputs_by_host, text_of
-from outrider.user_text import NESTING_MAX, TOO_DEEP, is_too_deep
+from outrider.system.nesting import (
+    NESTING_MAX,
+    TOO_DEEP,
+    TooDeepError,
+    load_json_at,
+)
 
 
 class Field(NamedTuple):
@@ -314,9 +318,7 @@ def read_query(text: str) -> Iterator[Field]:
 
 def _read_dcgm(text: str) -> Iterator[Field]:
     try:
-        whole, end = json.JSONDecoder().raw_decode(text, text.index("{"))
-        if is_too_deep(whole):
-            raise ReportError(TOO_DEEP)
+        whole, end = load_json_at(text, text.index("{"))
         report = whole.get("DCGM Diagnostic") or whole.get("DCGM GPU Diagnostic") or {}
         statuses = (
             text.count("\n", 0, match.start()) + 1 for match in re.finditer('"status"', text)
@@ -331,7 +333,7 @@ def _read_dcgm(text: str) -> Iterator[Field]:
         _check_rest(text, end)
     except ReportError:
         raise
-    except RecursionError:
+    except TooDeepError:
         raise ReportError(TOO_DEEP) from None
     except ValueError, LookupError, AttributeError, TypeError:
         raise ReportError("its JSON is cut off, or not that of `dcgmi diag -j`") from None

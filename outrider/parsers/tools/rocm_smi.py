@@ -4,10 +4,13 @@ Source: rocm_smi_lib, `python_smi_tools/rocm_smi.py`.
 """
 
 import csv
-import json
 import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
+
+from outrider.system.nesting import (
+    load_json_at,
+)
 
 _LINE_CHARS_MAX: Final = 400
 #: A row of the concise table. A GPU that does not answer has `N/A` for its temperature.
@@ -78,8 +81,8 @@ def _cells(line: str) -> list[str]:
 def _from_json(text: str) -> tuple[list[RocmReading], set[int]]:
     start = text.index("{")
     try:
-        cards, end = json.JSONDecoder().raw_decode(text, start)
-    except ValueError, RecursionError:
+        cards, end = load_json_at(text, start)
+    except ValueError:
         return [], set()
     own = range(text.count("\n", 0, start) + 1, text.count("\n", 0, end) + 2)
     readings = [

@@ -6,7 +6,6 @@ Lightning export them, `results.csv` of Ultralytics, and TensorBoard's event fil
 
 import csv
 import io
-import json
 import re
 from collections.abc import Collection, Iterator
 from itertools import islice
@@ -16,7 +15,12 @@ from outrider.errors import InputError
 from outrider.parsers.text.wrappers import TITLE_ROWS_MAX
 from outrider.parsers.training import tensorboard_events
 from outrider.parsers.training.loss_names import is_among_moving_targets
-from outrider.user_text import TOO_DEEP, encoding_of
+from outrider.system.nesting import (
+    TOO_DEEP,
+    TooDeepError,
+    load_json_at,
+)
+from outrider.user_text import encoding_of
 
 HISTORY_BYTES_MAX: Final = 256 << 20
 #: Names as `_plain` writes them; an earlier one is preferred. W&B's `Step` counts calls of `log`.
@@ -139,7 +143,7 @@ def read_histories(content: bytes, file: str) -> dict[str, list[Point]]:
             text = content.decode(encoding_of(content[:_HEAD_BYTES]) or "utf-8", "replace")
             is_json = _JSON_START.match(text.lstrip()) is not None
             runs = {"": list(_from_state(text, file))} if is_json else _from_table(text, file)
-    except RecursionError:
+    except TooDeepError:
         raise InputError(TOO_DEEP, file=file) from None
     except (ValueError, csv.Error) as error:
         raise InputError(f"is not a loss history: {error}", file=file) from None
@@ -152,12 +156,11 @@ def _from_state(text: str, file: str) -> Iterator[Point]:
     found = _LOG_HISTORY.search(text)
     if found is None:
         raise ValueError("it has no list `log_history`")
-    decoder = json.JSONDecoder()
     line, counted, at = 1, 0, found.end()
     while (gap := _BETWEEN.match(text, at)) and not text.startswith("]", gap.end()):
         line += text.count("\n", counted, gap.end())
         counted = gap.end()
-        entry, at = decoder.raw_decode(text, counted)
+        entry, at = load_json_at(text, counted)
         if isinstance(entry, dict) and entry.get("loss") is not None:
             keys = ("step", "loss", "grad_norm", "learning_rate")
             cells = ["" if entry.get(key) is None else str(entry[key]) for key in keys]

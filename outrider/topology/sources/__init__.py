@@ -11,9 +11,10 @@ from typing import Any
 import msgspec
 
 from outrider.errors import InputError
+from outrider.system.nesting import TOO_DEEP, TooDeepError, load_json
 from outrider.topology.discovered import DiscoveredSite
 from outrider.topology.sources import infiniband, kubernetes, lldp, slurm
-from outrider.user_text import TOO_DEEP, read_text
+from outrider.user_text import read_text
 
 #: Reads one file: (its text, its name) -> what it describes.
 Reader = Callable[[str, str], DiscoveredSite]
@@ -24,10 +25,10 @@ def _from_json(reader: Callable[[Any, str], DiscoveredSite]) -> Reader:
 
     def read(text: str, file: str) -> DiscoveredSite:
         try:
-            return reader(json.loads(text), file)
+            return reader(load_json(text), file)
         except json.JSONDecodeError as error:
             raise InputError(f"is not JSON: {error.msg}", file=file, line=error.lineno) from None
-        except RecursionError:
+        except TooDeepError:
             raise InputError(TOO_DEEP, file=file) from None
         except ValueError:
             raise InputError("is not JSON: it has a bad number", file=file) from None
