@@ -12,8 +12,8 @@ import os
 import re
 import sys
 from collections.abc import Iterator
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TextIO
+from typing import Any, Final, NoReturn, TextIO
+lazy from importlib.metadata import EntryPoint, entry_points
 
 from outrider import __version__
 from outrider.errors import OutriderError
@@ -76,9 +76,6 @@ try:
 except ImportError as error:  # installed with --no-deps, for the SDK alone
     sys.exit(f"outrider: the command line needs the package click: {error}")
 
-if TYPE_CHECKING:
-    from importlib.metadata import EntryPoint
-
 #: The help: group -> command -> what it does. Related commands may share a line. All of it fits a
 #: terminal of 80 x 24 characters.
 GROUPS: Final[dict[str, dict[str, str]]] = {
@@ -140,26 +137,7 @@ OTHER: Final = "Other"
 
 def find_entry_points() -> dict[str, EntryPoint]:
     """Return all registered commands by name."""
-    from importlib.metadata import entry_points
-
     return {point.name: point for point in entry_points(group="outrider.commands")}
-
-
-def _find_own_command(name: str) -> str | None:
-    """Return `module:name` of a command that was installed with this package.
-
-    Its list of entry points is read directly: to import `importlib.metadata` takes longer than
-    many commands run.
-    """
-    for folder in sys.path:
-        try:
-            with open(f"{folder}/outrider-{__version__}.dist-info/entry_points.txt") as file:
-                section = file.read().partition("[outrider.commands]\n")[2].partition("\n[")[0]
-        except OSError:
-            continue
-        rows = (row.partition(" = ") for row in section.splitlines())
-        return next((target for known, _, target in rows if known == name), None)
-    return None
 
 
 def load_command(name: str) -> click.Command | None:
@@ -168,19 +146,15 @@ def load_command(name: str) -> click.Command | None:
     Raises:
         OutriderError: a package that it needs is not installed, or it is not a command.
     """
-    target = _find_own_command(name)
-    if target is None:
-        point = find_entry_points().get(name)
-        if point is None:
-            return None
-        target = point.value
-    module, _, attribute = target.partition(":")
+    point = find_entry_points().get(name)
+    if point is None:
+        return None
     try:
-        command = getattr(import_module(module), attribute)
+        command = point.load()
     except ImportError as error:
         raise OutriderError(f"{name}: {_import_problem(error)}") from None
     if not isinstance(command, click.Command):
-        raise OutriderError(f"{name}: entry point {target} is not a command")
+        raise OutriderError(f"{name}: entry point {point.value} is not a command")
     return command
 
 
@@ -204,11 +178,7 @@ class SuggestingGroup(click.Group):
         name = args[0]
         is_name = not name.startswith("-") and not ctx.resilient_parsing
         if is_name and self.get_command(ctx, name) is None:
-            from difflib import get_close_matches
-
-            close = get_close_matches(name.lower(), self.list_commands(ctx), 1)
-            hint = f" Did you mean {close[0]!r}?" if close else ""
-            raise click.UsageError(f"No such command {name!r}.{hint}", ctx)
+            raise click.NoSuchCommand(name, possibilities=self.list_commands(ctx), ctx=ctx)
         return super().resolve_command(ctx, args)
 
 

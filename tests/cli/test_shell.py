@@ -89,7 +89,8 @@ def test_generate_rejects_an_unknown_generator(capsys: pytest.CaptureFixture[str
 def test_a_module_that_is_missing_inside_a_package_blames_no_installation(
     monkeypatch: pytest.MonkeyPatch, module: str
 ) -> None:
-    monkeypatch.setattr(shell, "_find_own_command", lambda _: f"{module}:command")
+    broken = EntryPoint("broken", f"{module}:command", "outrider.commands")
+    monkeypatch.setattr(shell, "find_entry_points", lambda: {"broken": broken})
     with pytest.raises(OutriderError, match=f"cannot be loaded: No module named '{module}'"):
         shell.load_command("broken")
 
@@ -109,4 +110,4 @@ def test_a_mistyped_command_gets_a_suggestion(
     with pytest.raises(SystemExit) as ended:
         main(arguments)
     assert ended.value.code == 2
-    assert capsys.readouterr().err.endswith(f". Did you mean '{meant}'?\n")
+    assert f"'{meant}'" in capsys.readouterr().err.partition("Did you mean")[2]
