@@ -11,7 +11,7 @@ import math
 from typing import ClassVar
 
 from collectors.runtime.gpu_inventory import GpuInventory, GpuNames
-from collectors.runtime.http_fetcher import HttpFetcher, import_requests
+from collectors.runtime.http_fetcher import HttpFetcher
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
@@ -118,7 +118,7 @@ class Dcgm(Collector):
 
     @classmethod
     def preload(cls) -> None:
-        import_requests()
+        import requests  # noqa: F401
 
     def close(self) -> None:
         self._fetcher.close()

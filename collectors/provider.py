@@ -13,7 +13,7 @@ import time
 from email.utils import parsedate_to_datetime
 from typing import ClassVar, NamedTuple
 
-from collectors.runtime.http_fetcher import HttpFetcher, import_requests
+from collectors.runtime.http_fetcher import HttpFetcher
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
@@ -76,7 +76,7 @@ class Provider(Collector):
 
     @classmethod
     def preload(cls) -> None:
-        import_requests()
+        import requests  # noqa: F401
 
     def close(self) -> None:
         self._fetcher.close()

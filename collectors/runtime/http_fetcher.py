@@ -1,16 +1,12 @@
 """Fetch text over HTTP from exporters and metadata services, bounded in time and size."""
 
-import sys
 import time
-import warnings
 from collections.abc import Mapping
-from types import ModuleType
-from typing import TYPE_CHECKING, cast
+
+lazy import requests
+lazy import urllib3
 
 from collectors.runtime.types import CollectorError
-
-if TYPE_CHECKING:
-    import requests
 
 #: A scrape of 16 GPUs with hundreds of fields is about 1 MB.
 RESPONSE_BYTES_MAX = 8 << 20
@@ -46,7 +42,6 @@ class HttpFetcher:
     def _fetch(
         self, method: str, url: str, headers: Mapping[str, str] | None, *, missing_ok: bool
     ) -> str | None:
-        requests, urllib3 = import_requests()
         if self._session is None:
             self._session = requests.Session()
             self._session.trust_env = False  # proxies are not for the node's own services
@@ -90,26 +85,6 @@ class HttpFetcher:
         if self._session is not None:
             self._session.close()
             self._session = None
-
-
-def import_requests() -> tuple[ModuleType, ModuleType]:
-    """Import `requests` and `urllib3` without their optional dependencies.
-
-    Character set detection alone takes 2 MiB, and the responses are UTF-8; SOCKS is not used.
-    """
-    modules = cast(dict[str, ModuleType | None], sys.modules)
-    optional = ("chardet", "charset_normalizer", "socks")
-    hidden = [name for name in optional if name not in modules]
-    modules.update(dict.fromkeys(hidden))  # the import system treats None as absent
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # requests warns about the missing one
-            import requests
-            import urllib3
-    finally:
-        for name in hidden:
-            del modules[name]
-    return requests, urllib3
 
 
 def _reason(error: Exception) -> str:
