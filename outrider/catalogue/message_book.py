@@ -8,6 +8,7 @@ of several files fit, the most specific one does (`_specificity`), whatever the 
 """
 
 import re
+import tomllib
 from collections.abc import Callable, Mapping
 from functools import cache, lru_cache
 from pathlib import Path
@@ -23,7 +24,6 @@ from outrider.catalogue.faults import (
     ResponseName,
     named_response,
 )
-from outrider.catalogue.message_files import read_tables
 from outrider.errors import InputError
 from outrider.shell_commands import argument
 from outrider.signals import Subject
@@ -213,7 +213,7 @@ def _load(log: Log) -> dict[str, KnownMessage]:
     return {
         name: msgspec.convert({"name": name, "log": log, "file": file, **entry}, KnownMessage)
         for file in _FILES[log]
-        for name, entry in read_tables((folder / f"{file}.toml").read_text("utf-8")).items()
+        for name, entry in tomllib.loads((folder / f"{file}.toml").read_text("utf-8")).items()
     }
 
 

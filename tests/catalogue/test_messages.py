@@ -1,14 +1,13 @@
 """Every entry of the catalogue of messages with its examples, and the entries of a site."""
 
 import json
-import tomllib
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.catalogue import FAULTS, message_files
+from outrider.catalogue import FAULTS
 from outrider.catalogue.message_book import MESSAGES, KnownMessage, MessageBook, MessageEntry
 from outrider.errors import InputError
 from outrider.explain.command import explain
@@ -68,12 +67,6 @@ def test_entry_wins_only_over_entries_of_other_files() -> None:
     for entry in MESSAGES.entries():
         for other in map(MESSAGES.named, entry.wins_over):
             assert other is not None and other.file != entry.file, entry.name
-
-
-def test_files_are_read_as_tomllib_reads_them() -> None:
-    for file in Path(message_files.__file__).with_name("messages").glob("*.toml"):
-        text = file.read_text("utf-8")
-        assert message_files.read_tables(text) == tomllib.loads(text), file.name
 
 
 def test_advice_names_the_tools_of_its_own_vendor_and_transport() -> None:
