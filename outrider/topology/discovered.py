@@ -1,10 +1,10 @@
 """A site as discovered from one or several sources, and its `[fleet]` configuration as TOML."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
+lazy import tomli_w
 
 from outrider.fleet import Cable, Fleet, Node
 from outrider.host_names import HostNames
@@ -88,42 +88,12 @@ class DiscoveredSite:
 
 def to_toml(fleet: Fleet) -> str:
     """Return the `[fleet]` part of a configuration file."""
-    return "\n".join(_lines(fleet)) + "\n"
-
-
-def _lines(fleet: Fleet) -> Iterator[str]:
-    yield "[fleet]"
-    if fleet.spares:
-        yield f"spares = {_value(list(fleet.spares))}"
-    if fleet.links:
-        yield "links = ["
-        yield from (f"  {_value(msgspec.to_builtins(link))}," for link in fleet.links)
-        yield "]"
-    if fleet.rails:
-        yield f"rails = {_value(msgspec.to_builtins(fleet.rails))}"
-    for node in fleet.nodes:
-        yield ""
-        yield "[[fleet.nodes]]"
-        for key, value in msgspec.to_builtins(node).items():
-            yield f"{key} = {_value(value)}"
-    for job in fleet.jobs:
-        yield ""
-        yield "[[fleet.jobs]]"
-        for key, value in msgspec.to_builtins(job).items():
-            yield f"{key} = {_value(value)}"
-
-
-def _value(value: Any) -> str:
-    """Return a value as TOML. Its basic strings are JSON strings with DEL escaped too."""
-    match value:
-        case bool():
-            return "true" if value else "false"
-        case int() | float():
-            return str(value)
-        case str():
-            return msgspec.json.encode(value).decode().replace("\x7f", "\\u007F")
-        case dict():
-            pairs = ", ".join(f"{_value(str(key))} = {_value(item)}" for key, item in value.items())
-            return f"{{ {pairs} }}" if pairs else "{}"
-        case _:
-            return f"[{', '.join(_value(item) for item in value)}]"
+    fields = msgspec.to_builtins(fleet)
+    settings = {key: fields[key] for key in ("spares", "links", "rails") if fields.get(key)}
+    # The library would write short entries as one inline array, to which nobody can append.
+    entries = [
+        tomli_w.dumps({"fleet": {key: entry}}).replace(f"[fleet.{key}]", f"[[fleet.{key}]]", 1)
+        for key in ("nodes", "jobs")
+        for entry in fields.get(key, ())
+    ]
+    return "\n".join([tomli_w.dumps({"fleet": settings}), *entries])

@@ -2,1178 +2,1178 @@
 # Change the configuration, not this file.
 # Check: promtool check rules outrider.rules.yml
 groups:
-  - name: "outrider-recording"
-    rules:
-      - record: "fault:outrider_incident_open:sum"
-        expr: "sum by (site, fault) (max without (instance, witness) (outrider_incident_open))"
-      - record: "node:outrider_incident_open:sum"
-        expr: "sum by (site, node) (max without (instance, witness) (outrider_incident_open{node!=\"\"}))"
-      - record: "switch:outrider_incident_open:sum"
-        expr: "sum by (site, switch) (max without (instance, witness) (outrider_incident_open{switch!=\"\"}))"
-      - record: "fault_event:outrider_incidents:increase1d"
-        expr: "sum by (site, fault, event) ((outrider_incidents_total unless outrider_incidents_total offset 1d or increase(outrider_incidents_total[1d])))"
-      - record: "action_outcome:outrider_actions:increase1d"
-        expr: "sum by (site, action, outcome) ((outrider_actions_total unless outrider_actions_total offset 1d or increase(outrider_actions_total[1d])))"
-      - record: "target:outrider_delivery_seconds:p99_5m"
-        expr: "histogram_quantile(0.99, sum by (site, target, le) (rate(outrider_delivery_seconds_bucket[5m])))"
-      - record: "part:outrider_detection_seconds:p95_1d"
-        expr: "histogram_quantile(0.95, sum by (site, part, le) ((outrider_detection_seconds_bucket unless outrider_detection_seconds_bucket offset 1d or increase(outrider_detection_seconds_bucket[1d]))))"
-      - record: "part:outrider_recovery_seconds:p95_1d"
-        expr: "histogram_quantile(0.95, sum by (site, part, le) ((outrider_recovery_seconds_bucket unless outrider_recovery_seconds_bucket offset 1d or increase(outrider_recovery_seconds_bucket[1d]))))"
-      - record: "rack:up:sum"
-        expr: "sum by (site, rack) (up{job=\"outrider-agents\"})"
-      - record: "rack:up:count"
-        expr: "count by (site, rack) (up{job=\"outrider-agents\"})"
-      - record: "switch:up:sum"
-        expr: "sum by (site, switch) (up{job=\"outrider-agents\",switch!=\"\"})"
-      - record: "switch:up:count"
-        expr: "count by (site, switch) (up{job=\"outrider-agents\",switch!=\"\"})"
-      - record: "job:outrider_job_attempt:max"
-        expr: "max by (site, job) (outrider_job_attempt)"
-      - record: "job:outrider_job_step:min"
-        expr: "min by (site, job) (outrider_job_step)"
-      - record: "job:outrider_job_ranks:sum"
-        expr: "sum by (site, job, phase) (outrider_job_ranks)"
-      - record: "job:outrider_job_step_seconds:max"
-        expr: "max by (site, job, part) (outrider_job_step_seconds)"
-      - record: "job:outrider_job_step_seconds:p50"
-        expr: "quantile by (site, job, part) (0.5, outrider_job_step_seconds)"
-      - record: "job:outrider_job_loss:avg"
-        expr: "avg by (site, job) (outrider_job_loss)"
-      - record: "job:outrider_job_tokens_per_second:sum"
-        expr: "sum by (site, job) (outrider_job_tokens_per_second)"
-      - record: "job:outrider_job_snapshot_step:max"
-        expr: "max by (site, job) (outrider_job_snapshot_step)"
-      - record: "job:outrider_job_snapshot_seconds:max"
-        expr: "max by (site, job, part) (outrider_job_snapshot_seconds)"
-      - record: "job:outrider_job_gradient_norm:max"
-        expr: "max by (site, job) (outrider_job_gradient_norm)"
-      - record: "job:outrider_job_gradient_norm:p50"
-        expr: "quantile by (site, job) (0.5, outrider_job_gradient_norm)"
-      - record: "job:outrider_job_learning_rate:max"
-        expr: "max by (site, job) (outrider_job_learning_rate)"
-      - record: "job:outrider_job_reference_loss:avg"
-        expr: "avg by (site, job) (outrider_job_reference_loss)"
-      - record: "job:outrider_job_unchanged_updates:min"
-        expr: "min by (site, job) (outrider_job_unchanged_updates)"
-  - name: "outrider-recording-fleet"
-    interval: "1m"
-    rules:
-      - record: "collector:outrider_collector_success:sum"
-        expr: "sum by (site, collector) (outrider_collector_success)"
-      - record: "collector:outrider_collector_supported:sum"
-        expr: "sum by (site, collector) (outrider_collector_supported)"
-      - record: "collector:outrider_collector_duration_seconds:max"
-        expr: "max by (site, collector) (outrider_collector_duration_seconds)"
-      - record: "site:outrider_collector_errors:rate5m"
-        expr: "sum by (site) (rate(outrider_collector_errors_total[5m]))"
-      - record: "site:outrider_agent_failures:rate5m"
-        expr: "sum by (site) (rate(outrider_agent_failures_total[5m]))"
-      - record: "site:outrider_agent_child_restarts:rate5m"
-        expr: "sum by (site) (rate(outrider_agent_child_restarts_total[5m]))"
-      - record: "site:outrider_agent_signals_dropped:increase1h"
-        expr: "sum by (site) (increase(outrider_agent_signals_dropped_total[1h]))"
-      - record: "mount:outrider_storage_probe_seconds:max"
-        expr: "max by (site, mount) (outrider_storage_probe_seconds)"
-      - record: "mount:outrider_storage_probe_failed:count"
-        expr: "count by (site, mount) (outrider_storage_probe_ok == 0)"
-      - record: "collector:outrider_collector_age_seconds:max"
-        expr: "max by (site, collector) (outrider_collector_age_seconds)"
-      - record: "node:outrider_gpus_missing:sum"
-        expr: "sum by (site, rack, node) (outrider_gpus_expected - outrider_gpus)"
-      - record: "site:outrider_gpus_missing:sum"
-        expr: "sum by (site) (node:outrider_gpus_missing:sum)"
-      - record: "node_event:outrider_kernel_events:increase5m"
-        expr: "sum by (site, node, event) ((outrider_kernel_events_total unless outrider_kernel_events_total offset 5m or increase(outrider_kernel_events_total[5m]))) > 0"
-      - record: "node:outrider_gpu_xid_errors:increase1h"
-        expr: "sum by (site, node, xid) ((outrider_gpu_xid_errors_total unless outrider_gpu_xid_errors_total offset 1h or increase(outrider_gpu_xid_errors_total[1h])))"
-      - record: "node:outrider_gpu_ecc_uncorrected:increase1h"
-        expr: "sum by (site, node) (increase(outrider_gpu_ecc_errors_total{kind=\"uncorrected\"}[1h]))"
-      - record: "node:outrider_gpu_nvlink_errors:increase1h"
-        expr: "sum by (site, node) (increase(outrider_gpu_nvlink_errors_total[1h]))"
-      - record: "node:outrider_gpu_temperature_celsius:max"
-        expr: "max by (site, node) (outrider_gpu_temperature_celsius)"
-      - record: "node:outrider_gpu_throttled:sum"
-        expr: "sum by (site, node, reason) (outrider_gpu_throttled)"
-      - record: "node:outrider_gpu_power_watts:sum"
-        expr: "sum by (site, rack, node) (outrider_gpu_power_watts)"
-      - record: "node:outrider_gpu_utilization_ratio:avg"
-        expr: "avg by (site, node) (outrider_gpu_utilization_ratio)"
-      - record: "site:outrider_gpu_power_watts:sum"
-        expr: "sum by (site) (node:outrider_gpu_power_watts:sum)"
-      - record: "site:outrider_gpu_utilization_ratio:avg"
-        expr: "avg by (site) (node:outrider_gpu_utilization_ratio:avg)"
-      - record: "switch:outrider_port_up:sum"
-        expr: "sum by (site, switch) (outrider_port_up)"
-      - record: "switch:outrider_port_up:count"
-        expr: "count by (site, switch) (outrider_port_up)"
-      - record: "node:outrider_module_alarms:count"
-        expr: "count by (site, switch, node) (count without (flag) (outrider_module_flag{flag=~\".+_alarm\"} == 1))"
-      - record: "switch:outrider_module_supported:sum"
-        expr: "sum by (site, switch) (outrider_module_supported)"
-      - record: "switch:outrider_module_supported:count"
-        expr: "count by (site, switch) (outrider_module_supported)"
-      - record: "node:outrider_port_carrier_changes:increase1h"
-        expr: "sum by (site, node) (increase(outrider_port_carrier_changes_total[1h]))"
-      - record: "node_counter:outrider_port_events:rate5m"
-        expr: "sum by (site, switch, node, counter) (rate(outrider_port_events_total{counter=~\"symbol_error|link_error_recovery|link_downed|port_rcv_errors|port_rcv_remote_physical_errors|local_link_integrity_errors|excessive_buffer_overrun_errors|port_xmit_discards|.*rx_(crc_errors|symbol_err|pcs_symbol_err|discards)_phy|.*link_down_events.*|fec_uncorrectable_blocks|local_ack_timeout_err|packet_seq_err|out_of_sequence|rnr_nak_retry_err|implied_nak_seq_err|roce_adp_retrans|roce_slow_restart|port_xmit_wait|np_cnp_sent|np_cnp_packets_sent|rp_cnp_handled|np_ecn_marked_roce_packets|.*[rt]x_.*pause|.*out_of_buffer\"}[5m]))"
-      - record: "switch_counter:outrider_port_events:rate5m"
-        expr: "sum by (site, switch, counter) (node_counter:outrider_port_events:rate5m)"
-      - record: "job:outrider_job_snapshots:increase1h"
-        expr: "sum by (site, job, state, cause) ((outrider_job_snapshots_total unless outrider_job_snapshots_total offset 1h or increase(outrider_job_snapshots_total[1h])))"
-      - record: "job:outrider_job_exits:increase5m"
-        expr: "sum by (site, job, outcome) ((outrider_job_exits_total unless outrider_job_exits_total offset 5m or increase(outrider_job_exits_total[5m])))"
-  - name: "outrider-faults"
-    rules:
-      - alert: "OutriderGpuFallenOffBus"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.fallen_off_bus\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.fallen_off_bus"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU no longer answers on the PCIe bus.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.fallen_off_bus. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.fallen_off_bus"
-      - alert: "OutriderGpuEccUncontained"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.ecc_uncontained\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.ecc_uncontained"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The GPU had an uncorrectable memory error and could not contain it.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.ecc_uncontained. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.ecc_uncontained"
-      - alert: "OutriderGpuEccContained"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.ecc_contained\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.ecc_contained"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The GPU had an uncorrectable memory error that terminates the affected process.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.ecc_contained. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.ecc_contained"
-      - alert: "OutriderGpuEccCorrected"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.ecc_corrected\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.ecc_corrected"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU corrects far more memory errors than its peers.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.ecc_corrected. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.ecc_corrected"
-      - alert: "OutriderGpuRowRemapPending"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.row_remap_pending\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.row_remap_pending"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A faulty GPU memory row will be remapped at the next reset.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.row_remap_pending. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.row_remap_pending"
-      - alert: "OutriderGpuRowRemapFailed"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.row_remap_failed\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.row_remap_failed"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A faulty GPU memory row could not be remapped.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.row_remap_failed. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.row_remap_failed"
-      - alert: "OutriderGpuNvlink"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.nvlink\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.nvlink"
-          culprit: "link"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}An NVLink between two GPUs, or to a switch, failed.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.nvlink. Repair: check_link. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.nvlink"
-      - alert: "OutriderGpuGspHang"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.gsp_hang\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.gsp_hang"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}One of the GPU's own processors (GSP or PMU) does not answer the driver.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.gsp_hang. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.gsp_hang"
-      - alert: "OutriderGpuDriverHang"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.driver_hang\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.driver_hang"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Calls into the GPU driver do not return.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.driver_hang. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.driver_hang"
-      - alert: "OutriderGpuMissing"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.missing\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.missing"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node has fewer usable GPUs than expected.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.missing. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.missing"
-      - alert: "OutriderGpuThermal"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.thermal\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.thermal"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU is throttled by heat or lack of power.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.thermal. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.thermal"
-      - alert: "OutriderGpuSlow"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.slow\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.slow"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU is slower than its peers, but not throttled by heat.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.slow. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.slow"
-      - alert: "OutriderGpuOther"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.other\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.other"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The driver reported another GPU error.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.other. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.other"
-      - alert: "OutriderGpuSdc"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.sdc\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.sdc"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU computes wrong results without reporting errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.sdc. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.sdc"
-      - alert: "OutriderNodeLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.lost\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.lost"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node is lost: it sends no heartbeat, and does not answer.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.lost. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.lost"
-      - alert: "OutriderNodePanic"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.panic\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.panic"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The kernel of a node panicked.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.panic. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.panic"
-      - alert: "OutriderNodeMemory"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.memory\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.memory"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node's main memory or CPU reports errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.memory. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.memory"
-      - alert: "OutriderNodeReboot"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.reboot\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.reboot"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node rebooted while a job was running on it.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.reboot. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.reboot"
-      - alert: "OutriderNodeReclaim"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.reclaim\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.reclaim"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The cloud provider is about to reclaim the node.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.reclaim. Repair: none. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.reclaim"
-      - alert: "OutriderNodeHung"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.hung\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.hung"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node hangs: its kernel answers, but its processes do not, and its job makes no progress.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.hung. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.hung"
-      - alert: "OutriderNodeUnstable"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.unstable\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.unstable"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node repeatedly loses contact and returns.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.unstable. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.unstable"
-      - alert: "OutriderNodeRepeatedFailures"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.repeated_failures\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.repeated_failures"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job failed repeatedly on one node and now runs normally without that node.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.repeated_failures. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.repeated_failures"
-      - alert: "OutriderAgentLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"agent.lost\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "agent.lost"
-          culprit: "monitor"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Outrider's agent on a node is down, so its faults would go unnoticed.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed agent.lost. Repair: none. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain agent.lost"
-      - alert: "OutriderPathBroken"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"path.broken\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "path.broken"
-          culprit: "monitor"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Some witnesses cannot reach a node that is running.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed path.broken. Repair: check_link. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain path.broken"
-      - alert: "OutriderNicDown"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"nic.down\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "nic.down"
-          culprit: "nic"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network port is down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed nic.down. Repair: check_link. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain nic.down"
-      - alert: "OutriderNicDegraded"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"nic.degraded\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "nic.degraded"
-          culprit: "nic"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network card is slow or reports errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed nic.degraded. Repair: check_link. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain nic.degraded"
-      - alert: "OutriderNicCongestion"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"nic.congestion\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "nic.congestion"
-          culprit: "nic"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A host that cannot receive fast enough slows down its peers.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed nic.congestion. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain nic.congestion"
-      - alert: "OutriderLinkFlapping"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"link.flapping\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "link.flapping"
-          culprit: "link"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network link repeatedly goes down and up.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed link.flapping. Repair: check_link. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain link.flapping"
-      - alert: "OutriderLinkErrors"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"link.errors\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "link.errors"
-          culprit: "link"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network link has transmission errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed link.errors. Repair: check_link. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain link.errors"
-      - alert: "OutriderSwitchDown"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"switch.down\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "switch.down"
-          culprit: "switch"
-          level: "switch"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A switch is down: all ports connected to it lost their link.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed switch.down. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain switch.down"
-      - alert: "OutriderDomainLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"domain.lost\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "domain.lost"
-          culprit: "switch"
-          level: "switch"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A whole rack or other failure domain lost contact.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed domain.lost. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain domain.lost"
-      - alert: "OutriderStorageHang"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"storage.hang\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "storage.hang"
-          culprit: "storage"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A file system does not answer.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed storage.hang. Repair: fix_storage. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain storage.hang"
-      - alert: "OutriderStorageFull"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"storage.full\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "storage.full"
-          culprit: "storage"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A file system is full.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed storage.full. Repair: fix_storage. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain storage.full"
-      - alert: "OutriderStorageErrors"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"storage.errors\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "storage.errors"
-          culprit: "storage"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A disk or local file system of a node reports errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed storage.errors. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain storage.errors"
-      - alert: "OutriderJobRankExit"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.rank_exit\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.rank_exit"
-          culprit: "app"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A rank of a job exited unexpectedly.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.rank_exit. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.rank_exit"
-      - alert: "OutriderJobHang"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.hang\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.hang"
-          culprit: "none"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job hangs: it makes no progress.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.hang. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.hang"
-      - alert: "OutriderJobStanding"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.standing\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.standing"
-          culprit: "none"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job is down, and no other incident gives the cause.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.standing. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.standing"
-      - alert: "OutriderJobDesync"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.desync\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.desync"
-          culprit: "app"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Ranks of a job called different collective operations.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.desync. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.desync"
-      - alert: "OutriderJobStraggler"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.straggler\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.straggler"
-          culprit: "node"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A rank is consistently slower than its peers, or the whole job has slowed down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.straggler. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.straggler"
-      - alert: "OutriderJobOom"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.oom\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.oom"
-          culprit: "app"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A rank ran out of memory.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.oom. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.oom"
-      - alert: "OutriderJobAppError"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.app_error\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.app_error"
-          culprit: "app"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A rank exited with an error in the program.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.app_error. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.app_error"
-      - alert: "OutriderJobLossNan"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.loss_nan\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.loss_nan"
-          culprit: "app"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The loss or a gradient is NaN or infinite.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.loss_nan. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.loss_nan"
-      - alert: "OutriderJobLossSpike"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.loss_spike\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.loss_spike"
-          culprit: "app"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The loss is far above its previous values.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.loss_spike. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.loss_spike"
-      - alert: "OutriderJobBadBatch"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.bad_batch\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.bad_batch"
-          culprit: "data"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A step produced a bad loss again when it was rerun: the cause is the data or the program.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.bad_batch. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.bad_batch"
-      - alert: "OutriderJobLossStagnant"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.loss_stagnant\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.loss_stagnant"
-          culprit: "app"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The job completes steps, but the model does not learn.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.loss_stagnant. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.loss_stagnant"
-      - alert: "OutriderJobDataloaderStall"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.dataloader_stall\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.dataloader_stall"
-          culprit: "data"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job waits for its data loader, which is slow or hangs.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.dataloader_stall. Repair: fix_data. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.dataloader_stall"
-      - alert: "OutriderJobResumeMismatch"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.resume_mismatch\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.resume_mismatch"
-          culprit: "app"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job resumed with a state that differs from its snapshot.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.resume_mismatch. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.resume_mismatch"
-      - alert: "OutriderJobSnapshotFailed"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.snapshot_failed\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.snapshot_failed"
-          culprit: "storage"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A snapshot could not be written or verified.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.snapshot_failed. Repair: fix_storage. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.snapshot_failed"
-      - alert: "OutriderJobStepsLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.steps_lost\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.steps_lost"
-          culprit: "none"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job resumed from an earlier step than it had finished.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.steps_lost. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.steps_lost"
-      - alert: "OutriderJobGpusIdle"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.gpus_idle\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.gpus_idle"
-          culprit: "none"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job that reports no steps may hang: its GPUs are idle.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.gpus_idle. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.gpus_idle"
-      - alert: "OutriderJobCopiesMissing"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.copies_missing\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.copies_missing"
-          culprit: "none"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job's state is not copied after its steps.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.copies_missing. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.copies_missing"
-      - alert: "OutriderJobPlannedStop"
-        expr: "max by (node, gpu, nic, switch, job) (outrider_incident_open{fault=\"job.planned_stop\"}) > 0"
-        for: "5m"
-        labels:
-          severity: "info"
-          fault: "job.planned_stop"
-          culprit: "none"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job was stopped by its scheduler or owner.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.planned_stop. Repair: none. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.planned_stop"
-      - alert: "OutriderGpuPcie"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.pcie\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "gpu.pcie"
-          culprit: "gpu"
-          level: "gpu"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The PCIe path to a GPU has errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed gpu.pcie. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain gpu.pcie"
-      - alert: "OutriderNodePcie"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.pcie\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.pcie"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A PCIe port of a node has errors.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.pcie. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.pcie"
-      - alert: "OutriderNodeDriverMismatch"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.driver_mismatch\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.driver_mismatch"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The NVIDIA driver in the kernel and its libraries have different versions.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.driver_mismatch. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.driver_mismatch"
-      - alert: "OutriderNodeFabric"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.fabric\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.fabric"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The NVLink fabric of a node is not ready.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.fabric. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.fabric"
-      - alert: "OutriderNodeCheckFailed"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.check_failed\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.check_failed"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node failed a check before a job started.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.check_failed. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.check_failed"
-      - alert: "OutriderNodeFan"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.fan\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.fan"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A fan of a node has failed.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.fan. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.fan"
-      - alert: "OutriderNodePowerSupply"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.power_supply\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.power_supply"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A power supply of a node has failed.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.power_supply. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.power_supply"
-      - alert: "OutriderNodeReported"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.reported\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.reported"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Another tool reports a problem of a node.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.reported. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.reported"
-      - alert: "OutriderNodeLimit"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.limit\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "node.limit"
-          culprit: "node"
-          level: "node"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node has reached a limit of its operating system.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed node.limit. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain node.limit"
-      - alert: "OutriderJobStartFailed"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.start_failed\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "job.start_failed"
-          culprit: "app"
-          level: "job"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The processes of a job could not connect to each other at the start.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed job.start_failed. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain job.start_failed"
-      - alert: "OutriderMonitorWitnessLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"monitor.witness_lost\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "monitor.witness_lost"
-          culprit: "monitor"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A witness is down or slow.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed monitor.witness_lost. Repair: none. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain monitor.witness_lost"
-      - alert: "OutriderMonitorBlind"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"monitor.blind\"}[90s])) > 0"
-        for: "0s"
-        labels:
-          fault: "monitor.blind"
-          culprit: "monitor"
-          level: "switch"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Outrider has lost contact to too many nodes to detect faults.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
-          description: "Outrider confirmed monitor.blind. Repair: investigate. Response, evidence and actions: `outrider incidents`."
-          runbook: "outrider explain monitor.blind"
-  - name: "outrider-itself"
-    rules:
-      - alert: "OutriderAbsent"
-        expr: "absent(outrider_build_info{component=\"witness\"})"
-        for: "2m"
-        labels:
-          severity: "critical"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "No witness answers Prometheus: faults in the cluster are not detected."
-          runbook: "outrider explain OutriderAbsent"
-      - alert: "OutriderNoLeader"
-        expr: "sum(outrider_witness_leader) == 0"
-        for: "1m"
-        labels:
-          severity: "critical"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "Witnesses run, but none is the leader: no incident is confirmed and no action is taken."
-          runbook: "outrider explain OutriderNoLeader"
-      - alert: "OutriderNoQuorum"
-        expr: "max(outrider_site_health{check=\"quorum\"}) > 1"
-        for: "1m"
-        labels:
-          severity: "critical"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "Half of the witnesses or more are down: no fault is confirmed."
-          runbook: "outrider explain OutriderNoQuorum"
-      - alert: "OutriderTwoLeaders"
-        expr: "sum(outrider_witness_leader) > 1"
-        for: "2m"
-        labels:
-          severity: "critical"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "More than one witness reports itself as leader."
-          runbook: "outrider explain OutriderTwoLeaders"
-      - alert: "OutriderDelivererDown"
-        expr: "max(outrider_site_health{check=\"deliverer\"}) > 0"
-        for: "1m"
-        labels:
-          severity: "critical"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "No deliverer runs: no order reaches a scheduler, and Prometheus's rules send the alerts."
-          runbook: "outrider explain OutriderDelivererDown"
-      - alert: "OutriderPagerDown"
-        expr: "max(outrider_site_health{check=\"pager\"}) > 1"
-        for: "5m"
-        labels:
-          severity: "critical"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "A pager does not accept the deliverer's alerts."
-          runbook: "outrider explain OutriderPagerDown"
-      - alert: "OutriderConfigurationChanged"
-        expr: "max(outrider_site_health{check=\"configuration\"}) > 0"
-        for: "30m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "A service runs with other settings than those in its file."
-          runbook: "outrider explain OutriderConfigurationChanged"
-      - alert: "OutriderWitnessStalls"
-        expr: "max_over_time(outrider_witness_lag_seconds[5m]) > 0.5"
-        for: "5m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "A witness stalls repeatedly and abstains from votes meanwhile. Give it more CPU time."
-          runbook: "outrider explain OutriderWitnessStalls"
-      - alert: "OutriderBrake"
-        expr: "max by (brake) (outrider_brake{brake=\"mass\"}) > 0"
-        for: "2m"
-        labels:
-          severity: "critical"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "Nodes keep failing without a common cause, so all actions are on hold."
-          runbook: "outrider explain OutriderBrake"
-      - alert: "OutriderPaused"
-        expr: "max(outrider_brake{brake=\"paused\"}) > 0"
-        for: "120m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "All actions have been paused for two hours."
-          runbook: "outrider explain OutriderPaused"
-      - alert: "OutriderDeadLetters"
-        expr: "max(outrider_outbox_rows{state=\"dead\"}) > 0"
-        for: "1m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "Messages could not be delivered and were given up: `outrider outbox --state dead`. Send them again: `outrider outbox retry`."
-          runbook: "outrider explain OutriderDeadLetters"
-      - alert: "OutriderTargetDown"
-        expr: "max by (target) (outrider_target_breaker_open) > 0"
-        for: "5m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "A target accepts no messages. Answers: `outrider test TARGET`."
-          runbook: "outrider explain OutriderTargetDown"
-      - alert: "OutriderOutboxGrows"
-        expr: "sum(outrider_outbox_rows{state=~\"pending|failed\"}) > 1000"
-        for: "5m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "More than 1,000 messages are waiting for delivery."
-          runbook: "outrider explain OutriderOutboxGrows"
-      - alert: "OutriderBlindNodes"
-        expr: "max by (kind) (outrider_coverage_nodes{state=\"blind\"}) > 0"
-        for: "10m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "A kind of signal is not seen on nodes that should have it, so faults there go unnoticed. `outrider status` shows where, since when and why."
-          runbook: "outrider explain OutriderBlindNodes"
-      - alert: "OutriderCollectorFails"
-        expr: "max by (node, collector) (outrider_collector_success) == 0"
-        for: "10m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "A collector on a node fails: the state of what it reads is unknown."
-          runbook: "outrider explain OutriderCollectorFails"
-      - alert: "OutriderCollectorOld"
-        expr: "max by (node, collector) (outrider_collector_age_seconds) > 600"
-        for: "10m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "A collector's last good reading is more than ten minutes old."
-          runbook: "outrider explain OutriderCollectorOld"
-      - alert: "OutriderNoSpares"
-        expr: "max(outrider_spares_free) == 0 and max(outrider_spares) > 0"
-        for: "10m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "No spare node is free: after the next node loss, the job waits for a repair."
-          runbook: "outrider explain OutriderNoSpares"
-      - alert: "OutriderCertificateEndsSoon"
-        expr: "((last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - time() < 1209600) < 0.25 * (last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - last_over_time(outrider_tls_not_before_timestamp_seconds{listener!=\"agent\"}[1d])) or min by (site, listener) ((outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - time() < 1209600) < 0.25 * (outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - outrider_tls_not_before_timestamp_seconds{listener=\"agent\"}))) unless ((last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - time() < 172800) < 0.1 * (last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - last_over_time(outrider_tls_not_before_timestamp_seconds{listener!=\"agent\"}[1d])) or min by (site, listener) ((outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - time() < 172800) < 0.1 * (outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - outrider_tls_not_before_timestamp_seconds{listener=\"agent\"})))"
-        for: "15m"
-        labels:
-          severity: "warning"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "A TLS certificate expires within 14 days (a short-lived one: in the last quarter of its validity). Replace its files; no restart is needed. Dates: `outrider doctor`."
-          runbook: "outrider explain OutriderCertificateEndsSoon"
-      - alert: "OutriderCertificateEnds"
-        expr: "((last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - time() < 172800) < 0.1 * (last_over_time(outrider_tls_not_after_timestamp_seconds{listener!=\"agent\"}[1d]) - last_over_time(outrider_tls_not_before_timestamp_seconds{listener!=\"agent\"}[1d])) or min by (site, listener) ((outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - time() < 172800) < 0.1 * (outrider_tls_not_after_timestamp_seconds{listener=\"agent\"} - outrider_tls_not_before_timestamp_seconds{listener=\"agent\"})))"
-        for: "15m"
-        labels:
-          severity: "critical"
-          level: "monitor"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "A TLS certificate has expired or expires within two days (a short-lived one: in the last tenth of its validity). Agents, commands and Prometheus then refuse the connection. Replace its files; no restart is needed."
-          runbook: "outrider explain OutriderCertificateEnds"
-      - alert: "OutriderWatchdog"
-        expr: "vector(1)"
-        labels:
-          severity: "none"
-          cluster: "cluster"
-          source: "rules"
-        annotations:
-          summary: "Always fires. If it stops arriving, alerts no longer reach operators."
+- name: outrider-recording
+  rules:
+  - record: fault:outrider_incident_open:sum
+    expr: sum by (site, fault) (max without (instance, witness) (outrider_incident_open))
+  - record: node:outrider_incident_open:sum
+    expr: sum by (site, node) (max without (instance, witness) (outrider_incident_open{node!=""}))
+  - record: switch:outrider_incident_open:sum
+    expr: sum by (site, switch) (max without (instance, witness) (outrider_incident_open{switch!=""}))
+  - record: fault_event:outrider_incidents:increase1d
+    expr: sum by (site, fault, event) ((outrider_incidents_total unless outrider_incidents_total offset 1d or increase(outrider_incidents_total[1d])))
+  - record: action_outcome:outrider_actions:increase1d
+    expr: sum by (site, action, outcome) ((outrider_actions_total unless outrider_actions_total offset 1d or increase(outrider_actions_total[1d])))
+  - record: target:outrider_delivery_seconds:p99_5m
+    expr: histogram_quantile(0.99, sum by (site, target, le) (rate(outrider_delivery_seconds_bucket[5m])))
+  - record: part:outrider_detection_seconds:p95_1d
+    expr: histogram_quantile(0.95, sum by (site, part, le) ((outrider_detection_seconds_bucket unless outrider_detection_seconds_bucket offset 1d or increase(outrider_detection_seconds_bucket[1d]))))
+  - record: part:outrider_recovery_seconds:p95_1d
+    expr: histogram_quantile(0.95, sum by (site, part, le) ((outrider_recovery_seconds_bucket unless outrider_recovery_seconds_bucket offset 1d or increase(outrider_recovery_seconds_bucket[1d]))))
+  - record: rack:up:sum
+    expr: sum by (site, rack) (up{job="outrider-agents"})
+  - record: rack:up:count
+    expr: count by (site, rack) (up{job="outrider-agents"})
+  - record: switch:up:sum
+    expr: sum by (site, switch) (up{job="outrider-agents",switch!=""})
+  - record: switch:up:count
+    expr: count by (site, switch) (up{job="outrider-agents",switch!=""})
+  - record: job:outrider_job_attempt:max
+    expr: max by (site, job) (outrider_job_attempt)
+  - record: job:outrider_job_step:min
+    expr: min by (site, job) (outrider_job_step)
+  - record: job:outrider_job_ranks:sum
+    expr: sum by (site, job, phase) (outrider_job_ranks)
+  - record: job:outrider_job_step_seconds:max
+    expr: max by (site, job, part) (outrider_job_step_seconds)
+  - record: job:outrider_job_step_seconds:p50
+    expr: quantile by (site, job, part) (0.5, outrider_job_step_seconds)
+  - record: job:outrider_job_loss:avg
+    expr: avg by (site, job) (outrider_job_loss)
+  - record: job:outrider_job_tokens_per_second:sum
+    expr: sum by (site, job) (outrider_job_tokens_per_second)
+  - record: job:outrider_job_snapshot_step:max
+    expr: max by (site, job) (outrider_job_snapshot_step)
+  - record: job:outrider_job_snapshot_seconds:max
+    expr: max by (site, job, part) (outrider_job_snapshot_seconds)
+  - record: job:outrider_job_gradient_norm:max
+    expr: max by (site, job) (outrider_job_gradient_norm)
+  - record: job:outrider_job_gradient_norm:p50
+    expr: quantile by (site, job) (0.5, outrider_job_gradient_norm)
+  - record: job:outrider_job_learning_rate:max
+    expr: max by (site, job) (outrider_job_learning_rate)
+  - record: job:outrider_job_reference_loss:avg
+    expr: avg by (site, job) (outrider_job_reference_loss)
+  - record: job:outrider_job_unchanged_updates:min
+    expr: min by (site, job) (outrider_job_unchanged_updates)
+- name: outrider-recording-fleet
+  interval: 1m
+  rules:
+  - record: collector:outrider_collector_success:sum
+    expr: sum by (site, collector) (outrider_collector_success)
+  - record: collector:outrider_collector_supported:sum
+    expr: sum by (site, collector) (outrider_collector_supported)
+  - record: collector:outrider_collector_duration_seconds:max
+    expr: max by (site, collector) (outrider_collector_duration_seconds)
+  - record: site:outrider_collector_errors:rate5m
+    expr: sum by (site) (rate(outrider_collector_errors_total[5m]))
+  - record: site:outrider_agent_failures:rate5m
+    expr: sum by (site) (rate(outrider_agent_failures_total[5m]))
+  - record: site:outrider_agent_child_restarts:rate5m
+    expr: sum by (site) (rate(outrider_agent_child_restarts_total[5m]))
+  - record: site:outrider_agent_signals_dropped:increase1h
+    expr: sum by (site) (increase(outrider_agent_signals_dropped_total[1h]))
+  - record: mount:outrider_storage_probe_seconds:max
+    expr: max by (site, mount) (outrider_storage_probe_seconds)
+  - record: mount:outrider_storage_probe_failed:count
+    expr: count by (site, mount) (outrider_storage_probe_ok == 0)
+  - record: collector:outrider_collector_age_seconds:max
+    expr: max by (site, collector) (outrider_collector_age_seconds)
+  - record: node:outrider_gpus_missing:sum
+    expr: sum by (site, rack, node) (outrider_gpus_expected - outrider_gpus)
+  - record: site:outrider_gpus_missing:sum
+    expr: sum by (site) (node:outrider_gpus_missing:sum)
+  - record: node_event:outrider_kernel_events:increase5m
+    expr: sum by (site, node, event) ((outrider_kernel_events_total unless outrider_kernel_events_total offset 5m or increase(outrider_kernel_events_total[5m]))) > 0
+  - record: node:outrider_gpu_xid_errors:increase1h
+    expr: sum by (site, node, xid) ((outrider_gpu_xid_errors_total unless outrider_gpu_xid_errors_total offset 1h or increase(outrider_gpu_xid_errors_total[1h])))
+  - record: node:outrider_gpu_ecc_uncorrected:increase1h
+    expr: sum by (site, node) (increase(outrider_gpu_ecc_errors_total{kind="uncorrected"}[1h]))
+  - record: node:outrider_gpu_nvlink_errors:increase1h
+    expr: sum by (site, node) (increase(outrider_gpu_nvlink_errors_total[1h]))
+  - record: node:outrider_gpu_temperature_celsius:max
+    expr: max by (site, node) (outrider_gpu_temperature_celsius)
+  - record: node:outrider_gpu_throttled:sum
+    expr: sum by (site, node, reason) (outrider_gpu_throttled)
+  - record: node:outrider_gpu_power_watts:sum
+    expr: sum by (site, rack, node) (outrider_gpu_power_watts)
+  - record: node:outrider_gpu_utilization_ratio:avg
+    expr: avg by (site, node) (outrider_gpu_utilization_ratio)
+  - record: site:outrider_gpu_power_watts:sum
+    expr: sum by (site) (node:outrider_gpu_power_watts:sum)
+  - record: site:outrider_gpu_utilization_ratio:avg
+    expr: avg by (site) (node:outrider_gpu_utilization_ratio:avg)
+  - record: switch:outrider_port_up:sum
+    expr: sum by (site, switch) (outrider_port_up)
+  - record: switch:outrider_port_up:count
+    expr: count by (site, switch) (outrider_port_up)
+  - record: node:outrider_module_alarms:count
+    expr: count by (site, switch, node) (count without (flag) (outrider_module_flag{flag=~".+_alarm"} == 1))
+  - record: switch:outrider_module_supported:sum
+    expr: sum by (site, switch) (outrider_module_supported)
+  - record: switch:outrider_module_supported:count
+    expr: count by (site, switch) (outrider_module_supported)
+  - record: node:outrider_port_carrier_changes:increase1h
+    expr: sum by (site, node) (increase(outrider_port_carrier_changes_total[1h]))
+  - record: node_counter:outrider_port_events:rate5m
+    expr: sum by (site, switch, node, counter) (rate(outrider_port_events_total{counter=~"symbol_error|link_error_recovery|link_downed|port_rcv_errors|port_rcv_remote_physical_errors|local_link_integrity_errors|excessive_buffer_overrun_errors|port_xmit_discards|.*rx_(crc_errors|symbol_err|pcs_symbol_err|discards)_phy|.*link_down_events.*|fec_uncorrectable_blocks|local_ack_timeout_err|packet_seq_err|out_of_sequence|rnr_nak_retry_err|implied_nak_seq_err|roce_adp_retrans|roce_slow_restart|port_xmit_wait|np_cnp_sent|np_cnp_packets_sent|rp_cnp_handled|np_ecn_marked_roce_packets|.*[rt]x_.*pause|.*out_of_buffer"}[5m]))
+  - record: switch_counter:outrider_port_events:rate5m
+    expr: sum by (site, switch, counter) (node_counter:outrider_port_events:rate5m)
+  - record: job:outrider_job_snapshots:increase1h
+    expr: sum by (site, job, state, cause) ((outrider_job_snapshots_total unless outrider_job_snapshots_total offset 1h or increase(outrider_job_snapshots_total[1h])))
+  - record: job:outrider_job_exits:increase5m
+    expr: sum by (site, job, outcome) ((outrider_job_exits_total unless outrider_job_exits_total offset 5m or increase(outrider_job_exits_total[5m])))
+- name: outrider-faults
+  rules:
+  - alert: OutriderGpuFallenOffBus
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.fallen_off_bus"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.fallen_off_bus
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU no longer answers on the PCIe bus.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.fallen_off_bus. Repair: reboot_node. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.fallen_off_bus
+  - alert: OutriderGpuEccUncontained
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.ecc_uncontained"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.ecc_uncontained
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The GPU had an uncorrectable memory error and could not contain it.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.ecc_uncontained. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.ecc_uncontained
+  - alert: OutriderGpuEccContained
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.ecc_contained"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.ecc_contained
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The GPU had an uncorrectable memory error that terminates the affected process.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.ecc_contained. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.ecc_contained
+  - alert: OutriderGpuEccCorrected
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.ecc_corrected"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.ecc_corrected
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU corrects far more memory errors than its peers.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.ecc_corrected. Repair: replace_part. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.ecc_corrected
+  - alert: OutriderGpuRowRemapPending
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.row_remap_pending"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.row_remap_pending
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A faulty GPU memory row will be remapped at the next reset.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.row_remap_pending. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.row_remap_pending
+  - alert: OutriderGpuRowRemapFailed
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.row_remap_failed"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.row_remap_failed
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A faulty GPU memory row could not be remapped.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.row_remap_failed. Repair: replace_part. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.row_remap_failed
+  - alert: OutriderGpuNvlink
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.nvlink"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.nvlink
+      culprit: link
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}An NVLink between two GPUs, or to a switch, failed.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.nvlink. Repair: check_link. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.nvlink
+  - alert: OutriderGpuGspHang
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.gsp_hang"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.gsp_hang
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}One of the GPU''s own processors (GSP or PMU) does not answer the driver.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.gsp_hang. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.gsp_hang
+  - alert: OutriderGpuDriverHang
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.driver_hang"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.driver_hang
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Calls into the GPU driver do not return.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.driver_hang. Repair: reboot_node. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.driver_hang
+  - alert: OutriderGpuMissing
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.missing"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.missing
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node has fewer usable GPUs than expected.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.missing. Repair: reboot_node. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.missing
+  - alert: OutriderGpuThermal
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.thermal"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.thermal
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU is throttled by heat or lack of power.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.thermal. Repair: replace_part. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.thermal
+  - alert: OutriderGpuSlow
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.slow"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.slow
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU is slower than its peers, but not throttled by heat.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.slow. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.slow
+  - alert: OutriderGpuOther
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.other"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.other
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The driver reported another GPU error.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.other. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.other
+  - alert: OutriderGpuSdc
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.sdc"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.sdc
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A GPU computes wrong results without reporting errors.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.sdc. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.sdc
+  - alert: OutriderNodeLost
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.lost"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.lost
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node is lost: it sends no heartbeat, and does not answer.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.lost. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.lost
+  - alert: OutriderNodePanic
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.panic"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.panic
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The kernel of a node panicked.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.panic. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.panic
+  - alert: OutriderNodeMemory
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.memory"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.memory
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node''s main memory or CPU reports errors.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.memory. Repair: replace_part. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.memory
+  - alert: OutriderNodeReboot
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.reboot"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.reboot
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node rebooted while a job was running on it.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.reboot. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.reboot
+  - alert: OutriderNodeReclaim
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.reclaim"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.reclaim
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The cloud provider is about to reclaim the node.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.reclaim. Repair: none. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.reclaim
+  - alert: OutriderNodeHung
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.hung"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.hung
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node hangs: its kernel answers, but its processes do not, and its job makes no progress.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.hung. Repair: reboot_node. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.hung
+  - alert: OutriderNodeUnstable
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.unstable"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.unstable
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node repeatedly loses contact and returns.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.unstable. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.unstable
+  - alert: OutriderNodeRepeatedFailures
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.repeated_failures"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.repeated_failures
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job failed repeatedly on one node and now runs normally without that node.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.repeated_failures. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.repeated_failures
+  - alert: OutriderAgentLost
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="agent.lost"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: agent.lost
+      culprit: monitor
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Outrider''s agent on a node is down, so its faults would go unnoticed.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed agent.lost. Repair: none. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain agent.lost
+  - alert: OutriderPathBroken
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="path.broken"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: path.broken
+      culprit: monitor
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Some witnesses cannot reach a node that is running.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed path.broken. Repair: check_link. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain path.broken
+  - alert: OutriderNicDown
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="nic.down"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: nic.down
+      culprit: nic
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network port is down.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed nic.down. Repair: check_link. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain nic.down
+  - alert: OutriderNicDegraded
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="nic.degraded"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: nic.degraded
+      culprit: nic
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network card is slow or reports errors.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed nic.degraded. Repair: check_link. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain nic.degraded
+  - alert: OutriderNicCongestion
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="nic.congestion"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: nic.congestion
+      culprit: nic
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A host that cannot receive fast enough slows down its peers.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed nic.congestion. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain nic.congestion
+  - alert: OutriderLinkFlapping
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="link.flapping"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: link.flapping
+      culprit: link
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network link repeatedly goes down and up.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed link.flapping. Repair: check_link. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain link.flapping
+  - alert: OutriderLinkErrors
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="link.errors"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: link.errors
+      culprit: link
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network link has transmission errors.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed link.errors. Repair: check_link. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain link.errors
+  - alert: OutriderSwitchDown
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="switch.down"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: switch.down
+      culprit: switch
+      level: switch
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A switch is down: all ports connected to it lost their link.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed switch.down. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain switch.down
+  - alert: OutriderDomainLost
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="domain.lost"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: domain.lost
+      culprit: switch
+      level: switch
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A whole rack or other failure domain lost contact.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed domain.lost. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain domain.lost
+  - alert: OutriderStorageHang
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="storage.hang"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: storage.hang
+      culprit: storage
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A file system does not answer.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed storage.hang. Repair: fix_storage. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain storage.hang
+  - alert: OutriderStorageFull
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="storage.full"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: storage.full
+      culprit: storage
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A file system is full.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed storage.full. Repair: fix_storage. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain storage.full
+  - alert: OutriderStorageErrors
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="storage.errors"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: storage.errors
+      culprit: storage
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A disk or local file system of a node reports errors.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed storage.errors. Repair: replace_part. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain storage.errors
+  - alert: OutriderJobRankExit
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.rank_exit"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.rank_exit
+      culprit: app
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A rank of a job exited unexpectedly.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.rank_exit. Repair: fix_app. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.rank_exit
+  - alert: OutriderJobHang
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.hang"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.hang
+      culprit: none
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job hangs: it makes no progress.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.hang. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.hang
+  - alert: OutriderJobStanding
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.standing"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.standing
+      culprit: none
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job is down, and no other incident gives the cause.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.standing. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.standing
+  - alert: OutriderJobDesync
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.desync"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.desync
+      culprit: app
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Ranks of a job called different collective operations.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.desync. Repair: fix_app. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.desync
+  - alert: OutriderJobStraggler
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.straggler"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.straggler
+      culprit: node
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A rank is consistently slower than its peers, or the whole job has slowed down.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.straggler. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.straggler
+  - alert: OutriderJobOom
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.oom"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.oom
+      culprit: app
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A rank ran out of memory.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.oom. Repair: fix_app. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.oom
+  - alert: OutriderJobAppError
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.app_error"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.app_error
+      culprit: app
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A rank exited with an error in the program.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.app_error. Repair: fix_app. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.app_error
+  - alert: OutriderJobLossNan
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.loss_nan"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.loss_nan
+      culprit: app
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The loss or a gradient is NaN or infinite.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.loss_nan. Repair: fix_app. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.loss_nan
+  - alert: OutriderJobLossSpike
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.loss_spike"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.loss_spike
+      culprit: app
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The loss is far above its previous values.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.loss_spike. Repair: fix_app. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.loss_spike
+  - alert: OutriderJobBadBatch
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.bad_batch"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.bad_batch
+      culprit: data
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A step produced a bad loss again when it was rerun: the cause is the data or the program.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.bad_batch. Repair: fix_app. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.bad_batch
+  - alert: OutriderJobLossStagnant
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.loss_stagnant"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.loss_stagnant
+      culprit: app
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The job completes steps, but the model does not learn.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.loss_stagnant. Repair: fix_app. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.loss_stagnant
+  - alert: OutriderJobDataloaderStall
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.dataloader_stall"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.dataloader_stall
+      culprit: data
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job waits for its data loader, which is slow or hangs.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.dataloader_stall. Repair: fix_data. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.dataloader_stall
+  - alert: OutriderJobResumeMismatch
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.resume_mismatch"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.resume_mismatch
+      culprit: app
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job resumed with a state that differs from its snapshot.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.resume_mismatch. Repair: fix_app. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.resume_mismatch
+  - alert: OutriderJobSnapshotFailed
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.snapshot_failed"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.snapshot_failed
+      culprit: storage
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A snapshot could not be written or verified.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.snapshot_failed. Repair: fix_storage. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.snapshot_failed
+  - alert: OutriderJobStepsLost
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.steps_lost"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.steps_lost
+      culprit: none
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job resumed from an earlier step than it had finished.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.steps_lost. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.steps_lost
+  - alert: OutriderJobGpusIdle
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.gpus_idle"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.gpus_idle
+      culprit: none
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job that reports no steps may hang: its GPUs are idle.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.gpus_idle. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.gpus_idle
+  - alert: OutriderJobCopiesMissing
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.copies_missing"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.copies_missing
+      culprit: none
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job''s state is not copied after its steps.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.copies_missing. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.copies_missing
+  - alert: OutriderJobPlannedStop
+    expr: max by (node, gpu, nic, switch, job) (outrider_incident_open{fault="job.planned_stop"}) > 0
+    for: 5m
+    labels:
+      severity: info
+      fault: job.planned_stop
+      culprit: none
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job was stopped by its scheduler or owner.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.planned_stop. Repair: none. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.planned_stop
+  - alert: OutriderGpuPcie
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="gpu.pcie"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: gpu.pcie
+      culprit: gpu
+      level: gpu
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The PCIe path to a GPU has errors.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed gpu.pcie. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain gpu.pcie
+  - alert: OutriderNodePcie
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.pcie"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.pcie
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A PCIe port of a node has errors.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.pcie. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.pcie
+  - alert: OutriderNodeDriverMismatch
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.driver_mismatch"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.driver_mismatch
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The NVIDIA driver in the kernel and its libraries have different versions.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.driver_mismatch. Repair: reboot_node. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.driver_mismatch
+  - alert: OutriderNodeFabric
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.fabric"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.fabric
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The NVLink fabric of a node is not ready.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.fabric. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.fabric
+  - alert: OutriderNodeCheckFailed
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.check_failed"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.check_failed
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node failed a check before a job started.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.check_failed. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.check_failed
+  - alert: OutriderNodeFan
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.fan"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.fan
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A fan of a node has failed.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.fan. Repair: replace_part. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.fan
+  - alert: OutriderNodePowerSupply
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.power_supply"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.power_supply
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A power supply of a node has failed.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.power_supply. Repair: replace_part. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.power_supply
+  - alert: OutriderNodeReported
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.reported"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.reported
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Another tool reports a problem of a node.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.reported. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.reported
+  - alert: OutriderNodeLimit
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="node.limit"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: node.limit
+      culprit: node
+      level: node
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A node has reached a limit of its operating system.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed node.limit. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain node.limit
+  - alert: OutriderJobStartFailed
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="job.start_failed"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: job.start_failed
+      culprit: app
+      level: job
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}The processes of a job could not connect to each other at the start.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed job.start_failed. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain job.start_failed
+  - alert: OutriderMonitorWitnessLost
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="monitor.witness_lost"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: monitor.witness_lost
+      culprit: monitor
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A witness is down or slow.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed monitor.witness_lost. Repair: none. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain monitor.witness_lost
+  - alert: OutriderMonitorBlind
+    expr: max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault="monitor.blind"}[90s])) > 0
+    for: 0s
+    labels:
+      fault: monitor.blind
+      culprit: monitor
+      level: switch
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Outrider has lost contact to too many nodes to detect faults.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      description: 'Outrider confirmed monitor.blind. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
+      runbook: outrider explain monitor.blind
+- name: outrider-itself
+  rules:
+  - alert: OutriderAbsent
+    expr: absent(outrider_build_info{component="witness"})
+    for: 2m
+    labels:
+      severity: critical
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'No witness answers Prometheus: faults in the cluster are not detected.'
+      runbook: outrider explain OutriderAbsent
+  - alert: OutriderNoLeader
+    expr: sum(outrider_witness_leader) == 0
+    for: 1m
+    labels:
+      severity: critical
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'Witnesses run, but none is the leader: no incident is confirmed and no action is taken.'
+      runbook: outrider explain OutriderNoLeader
+  - alert: OutriderNoQuorum
+    expr: max(outrider_site_health{check="quorum"}) > 1
+    for: 1m
+    labels:
+      severity: critical
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'Half of the witnesses or more are down: no fault is confirmed.'
+      runbook: outrider explain OutriderNoQuorum
+  - alert: OutriderTwoLeaders
+    expr: sum(outrider_witness_leader) > 1
+    for: 2m
+    labels:
+      severity: critical
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: More than one witness reports itself as leader.
+      runbook: outrider explain OutriderTwoLeaders
+  - alert: OutriderDelivererDown
+    expr: max(outrider_site_health{check="deliverer"}) > 0
+    for: 1m
+    labels:
+      severity: critical
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'No deliverer runs: no order reaches a scheduler, and Prometheus''s rules send the alerts.'
+      runbook: outrider explain OutriderDelivererDown
+  - alert: OutriderPagerDown
+    expr: max(outrider_site_health{check="pager"}) > 1
+    for: 5m
+    labels:
+      severity: critical
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: A pager does not accept the deliverer's alerts.
+      runbook: outrider explain OutriderPagerDown
+  - alert: OutriderConfigurationChanged
+    expr: max(outrider_site_health{check="configuration"}) > 0
+    for: 30m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: A service runs with other settings than those in its file.
+      runbook: outrider explain OutriderConfigurationChanged
+  - alert: OutriderWitnessStalls
+    expr: max_over_time(outrider_witness_lag_seconds[5m]) > 0.5
+    for: 5m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: A witness stalls repeatedly and abstains from votes meanwhile. Give it more CPU time.
+      runbook: outrider explain OutriderWitnessStalls
+  - alert: OutriderBrake
+    expr: max by (brake) (outrider_brake{brake="mass"}) > 0
+    for: 2m
+    labels:
+      severity: critical
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: Nodes keep failing without a common cause, so all actions are on hold.
+      runbook: outrider explain OutriderBrake
+  - alert: OutriderPaused
+    expr: max(outrider_brake{brake="paused"}) > 0
+    for: 120m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: All actions have been paused for two hours.
+      runbook: outrider explain OutriderPaused
+  - alert: OutriderDeadLetters
+    expr: max(outrider_outbox_rows{state="dead"}) > 0
+    for: 1m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'Messages could not be delivered and were given up: `outrider outbox --state dead`. Send them again: `outrider outbox retry`.'
+      runbook: outrider explain OutriderDeadLetters
+  - alert: OutriderTargetDown
+    expr: max by (target) (outrider_target_breaker_open) > 0
+    for: 5m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'A target accepts no messages. Answers: `outrider test TARGET`.'
+      runbook: outrider explain OutriderTargetDown
+  - alert: OutriderOutboxGrows
+    expr: sum(outrider_outbox_rows{state=~"pending|failed"}) > 1000
+    for: 5m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: More than 1,000 messages are waiting for delivery.
+      runbook: outrider explain OutriderOutboxGrows
+  - alert: OutriderBlindNodes
+    expr: max by (kind) (outrider_coverage_nodes{state="blind"}) > 0
+    for: 10m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: A kind of signal is not seen on nodes that should have it, so faults there go unnoticed. `outrider status` shows where, since when and why.
+      runbook: outrider explain OutriderBlindNodes
+  - alert: OutriderCollectorFails
+    expr: max by (node, collector) (outrider_collector_success) == 0
+    for: 10m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'A collector on a node fails: the state of what it reads is unknown.'
+      runbook: outrider explain OutriderCollectorFails
+  - alert: OutriderCollectorOld
+    expr: max by (node, collector) (outrider_collector_age_seconds) > 600
+    for: 10m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: A collector's last good reading is more than ten minutes old.
+      runbook: outrider explain OutriderCollectorOld
+  - alert: OutriderNoSpares
+    expr: max(outrider_spares_free) == 0 and max(outrider_spares) > 0
+    for: 10m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'No spare node is free: after the next node loss, the job waits for a repair.'
+      runbook: outrider explain OutriderNoSpares
+  - alert: OutriderCertificateEndsSoon
+    expr: ((last_over_time(outrider_tls_not_after_timestamp_seconds{listener!="agent"}[1d]) - time() < 1209600) < 0.25 * (last_over_time(outrider_tls_not_after_timestamp_seconds{listener!="agent"}[1d]) - last_over_time(outrider_tls_not_before_timestamp_seconds{listener!="agent"}[1d])) or min by (site, listener) ((outrider_tls_not_after_timestamp_seconds{listener="agent"} - time() < 1209600) < 0.25 * (outrider_tls_not_after_timestamp_seconds{listener="agent"} - outrider_tls_not_before_timestamp_seconds{listener="agent"}))) unless ((last_over_time(outrider_tls_not_after_timestamp_seconds{listener!="agent"}[1d]) - time() < 172800) < 0.1 * (last_over_time(outrider_tls_not_after_timestamp_seconds{listener!="agent"}[1d]) - last_over_time(outrider_tls_not_before_timestamp_seconds{listener!="agent"}[1d])) or min by (site, listener) ((outrider_tls_not_after_timestamp_seconds{listener="agent"} - time() < 172800) < 0.1 * (outrider_tls_not_after_timestamp_seconds{listener="agent"} - outrider_tls_not_before_timestamp_seconds{listener="agent"})))
+    for: 15m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'A TLS certificate expires within 14 days (a short-lived one: in the last quarter of its validity). Replace its files; no restart is needed. Dates: `outrider doctor`.'
+      runbook: outrider explain OutriderCertificateEndsSoon
+  - alert: OutriderCertificateEnds
+    expr: ((last_over_time(outrider_tls_not_after_timestamp_seconds{listener!="agent"}[1d]) - time() < 172800) < 0.1 * (last_over_time(outrider_tls_not_after_timestamp_seconds{listener!="agent"}[1d]) - last_over_time(outrider_tls_not_before_timestamp_seconds{listener!="agent"}[1d])) or min by (site, listener) ((outrider_tls_not_after_timestamp_seconds{listener="agent"} - time() < 172800) < 0.1 * (outrider_tls_not_after_timestamp_seconds{listener="agent"} - outrider_tls_not_before_timestamp_seconds{listener="agent"})))
+    for: 15m
+    labels:
+      severity: critical
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'A TLS certificate has expired or expires within two days (a short-lived one: in the last tenth of its validity). Agents, commands and Prometheus then refuse the connection. Replace its files; no restart is needed.'
+      runbook: outrider explain OutriderCertificateEnds
+  - alert: OutriderWatchdog
+    expr: vector(1)
+    labels:
+      severity: none
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: Always fires. If it stops arriving, alerts no longer reach operators.
