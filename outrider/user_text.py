@@ -1,9 +1,18 @@
-"""Read text files as people save them: with a byte order mark, as UTF-16, or as GB18030."""
+"""Turn the files that people save into text.
+
+Settings and tables are read as Unicode, and never in a guessed code page: a few letters do not tell
+one from another, and a wrong guess renames a rack. Other bytes become U+FFFD. That is harmless in a
+comment or an unused column, and `check_decoded` refuses it in a value.
+"""
 
 import codecs
+import json
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+lazy import charset_normalizer
 
 from outrider.errors import InputError
 
@@ -12,37 +21,40 @@ FILE_BYTES_MAX: Final = 64 << 20
 #: Levels of lists, tables or elements that every reader takes. Real files have fewer than 20.
 NESTING_MAX: Final = 100
 TOO_DEEP: Final = f"is too deeply nested: the limit is {NESTING_MAX} levels"
-_BYTE_ORDER_MARKS: Final = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-_NOT_ASCII: Final = re.compile(rb"[\x80-\xff]+")
+_LOG_ENCODINGS: Final = ["utf_16", "utf_32", "gb18030"]
+_UNDECODED_WORD: Final = re.compile(r"\w{0,30}\ufffd[\w\ufffd]{0,30}")
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028\u2029]")
 
 
-def encoding_of(start: bytes) -> str | None:
-    """Return the encoding of a text by its beginning, which may end within a character.
+def decode(content: bytes) -> str:
+    """Return the text of UTF-8, UTF-16 or UTF-32, without a byte order mark."""
+    return content.decode(json.detect_encoding(content), "replace")
 
-    None: it cannot be told. A Western code page is also valid GB18030 by chance, so that is taken
-    only if each run of other bytes than ASCII consists of whole characters.
-    """
-    for bom, encoding in _BYTE_ORDER_MARKS:
-        if start.startswith(bom):
-            return encoding
-    if _decodes(start, "utf-8"):
-        return "utf-8-sig"
-    runs = (match for match in _NOT_ASCII.finditer(start) if match.end() < len(start))
-    is_chinese = all(len(match[0]) % 2 == 0 for match in runs) and _decodes(start, "gb18030")
-    return "gb18030" if is_chinese else None
+
+def check_decoded(values: object, file: str) -> None:
+    """Raise InputError if what was parsed from a file has bytes that `decode` could not read."""
+    if word := _UNDECODED_WORD.search(repr(values)):
+        advice = "save the file as UTF-8, or convert it, as with `iconv -f GB18030 -t UTF-8`"
+        raise InputError(f"{word[0]!r} is not UTF-8 text: {advice}", file=file)
+
+
+def log_encoding(start: bytes) -> str:
+    """Return the encoding of a log by its beginning, which may end within a character."""
+    # The library takes milliseconds for a file, and may prefer GB18030 for UTF-8 with many symbols.
+    with suppress(UnicodeDecodeError):
+        codecs.utf_8_decode(start)
+        return "utf-8-sig" if start.startswith(codecs.BOM_UTF8) else "utf-8"
+    end = start.rfind(b"\n") + 1
+    whole_lines = start[: end + end % 2] or start  # a newline of UTF-16 has two bytes
+    best = charset_normalizer.from_bytes(whole_lines, cp_isolation=_LOG_ENCODINGS).best()
+    return best.encoding if best else "utf-8"
 
 
 def read_text(path: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
     """Return the text of a file, with newlines at the ends of its lines.
 
     Raises:
-        InputError: it cannot be read, is larger than `bytes_max`, or its encoding is not known.
+        InputError: it cannot be read, is larger than `bytes_max`, or is compressed.
     """
     content = bytearray()
     try:
@@ -55,11 +67,7 @@ def read_text(path: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
         raise InputError(f"is larger than {bytes_max >> 20} MiB", file=str(path))
     if content.startswith((b"\x1f\x8b", b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ")):
         raise InputError("is compressed: unpack it first", file=str(path))
-    try:
-        text = content.decode(encoding_of(bytes(content)) or "utf-8")
-    except UnicodeDecodeError:
-        raise InputError("is not UTF-8 text: save it as that", file=str(path)) from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    return decode(bytes(content)).replace("\r\n", "\n").replace("\r", "\n")
 
 
 def on_one_line(text: str) -> str:
@@ -81,11 +89,3 @@ def is_too_deep(data: object) -> bool:
 
 def _containers(values: list[object]) -> list[dict[object, object] | list[object]]:
     return [value for value in values if isinstance(value, dict | list)]
-
-
-def _decodes(start: bytes, encoding: str) -> bool:
-    try:
-        codecs.getincrementaldecoder(encoding)().decode(start)
-    except UnicodeDecodeError:
-        return False
-    return True

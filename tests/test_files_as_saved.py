@@ -1,14 +1,21 @@
 """A file as people save or type it gives the result of the clean one, or a line with the cause."""
 
 import json
+import re
+import socket
+import textwrap
+import tomllib
+from datetime import datetime
 
 import pytest
 
 from outrider.cli.shell import main
 from outrider.errors import InputError
 from outrider.host_names import HostNames
+from outrider.parsers.training.loss_history import read_histories
+from outrider.time_spans import moment
 from outrider.topology.sources import read_source
-from outrider.user_text import read_text
+from outrider.user_text import log_encoding
 
 XID = "NVRM: Xid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus."
 SAVED = {
@@ -58,10 +65,39 @@ def test_every_encoding_gives_the_same_result(run, save):
     assert nodes_with_faults(run, log=SAVED[save](journal())) == ["gpu01", "gpu02"]
 
 
-def test_a_western_code_page_is_not_taken_for_chinese(tmp_path):
-    (path := tmp_path / "a").write_bytes("path = /données/x\n".encode("cp1252"))
-    with pytest.raises(InputError, match="not UTF-8"):
-        read_text(path)
+@pytest.mark.parametrize(
+    ("name", "encoding"),
+    [
+        ("Fundação", "cp1252"),
+        ("Москва", "cp1251"),
+        ("東京", "shift_jis"),
+        ("서울", "euc_kr"),
+        ("机房", "gb18030"),
+    ],
+)
+@pytest.mark.parametrize(
+    ("command", "text"),
+    [
+        ("config check --config", '[site]\nname = "{}"\n'),
+        ("topology --from slurm", "SwitchName={} Nodes=n1\n"),
+        ("inspect /dev/null --context", '{{"node": "{}"}}'),
+    ],
+)
+def test_a_name_is_never_read_in_a_guessed_code_page(run, command, text, name, encoding):
+    status, out, errors = run(f"{command} a", a=text.format(name).encode(encoding))
+    assert (status, out, len(errors.splitlines())) == (2, "", 1) and "is not UTF-8 text" in errors
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "gb18030", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("cut_bytes", range(4))
+def test_a_logs_encoding_is_found_wherever_its_beginning_ends(encoding, cut_bytes):
+    text = ("\ufeff" if "16" in encoding else "") + journal() * 9 + "Jan 05 已启动"
+    start = text.encode(encoding)[: -cut_bytes or None]
+    assert journal() in start.decode(log_encoding(start), "replace")
+
+
+def test_a_stray_byte_does_not_change_a_logs_encoding():
+    assert log_encoding("│ épisode ━━\n".encode() + b"\xff\xfe\n") == "utf-8"
 
 
 @pytest.mark.parametrize("month", [" 1月", "12月", " 3월", "déc.", "janv.", "Mär", "окт", "tammi"])
@@ -159,3 +195,183 @@ def test_a_slurm_file_whose_nodes_are_all_included_names_the_other_file(tmp_path
     (tmp_path / "slurm.conf").write_text("NodeName=DEFAULT Gres=gpu:8\nInclude nodes.conf\n")
     with pytest.raises(InputError, match=r"names no node; .*`Include nodes\.conf` is left out"):
         read_source("slurm", tmp_path / "slurm.conf")
+
+
+@pytest.mark.parametrize(
+    ("steps", "losses", "expected"),
+    [
+        ("990 1,200", "3.990 2.500", [(990, 3.99), (1200, 2.5)]),
+        ("990 1.200", "3,990 2,500", [(990, 3.99), (1200, 2.5)]),
+        ("1.000 2.000", "3,990 2,500", [(1000, 3.99), (2000, 2.5)]),
+        ("1.000 2.000", "3.990 2.500", [(1, 3.99), (2, 2.5)]),
+        ("0.000 1.000", "3.9 2.5", [(0, 3.9), (1, 2.5)]),
+        ("1\u202f200 1'200'000", "1,234.5 1,200", [(1200, 1234.5), (1_200_000, 1200)]),
+        ("1 2", "1.200 −0,5", [(1, 1200), (2, -0.5)]),
+    ],
+)
+def test_a_column_decides_what_its_marks_mean(steps, losses, expected):
+    rows = zip(steps.split(" "), losses.split(" "), strict=True)
+    table = "step,loss\n" + "".join(f'"{step}","{loss}"\n' for step, loss in rows)
+    [points] = read_histories(table.encode(), "f").values()
+    assert [(point.step, point.loss) for point in points] == expected
+
+
+def test_a_number_with_two_readings_is_refused():
+    with pytest.raises(InputError, match="f:3: '1,200' may be 1200 or a fraction"):
+        read_histories(b"step;loss\n1;987\n2;1,200\n", "f")
+
+
+def test_a_divergence_is_found_whatever_separates_thousands(run):
+    def table(form):
+        losses = (4 - n / 100 + n % 3 / 100 if n < 120 else n / 4 - 27 for n in range(1, 161))
+        return "step,loss\n" + "".join(
+            f'"{10 * n:{form}}",{loss:.3f}\n' for n, loss in enumerate(losses, 1)
+        )
+
+    plain = run("inspect a.csv", **{"a.csv": table("")})
+    assert plain[0] == 1 and run("inspect a.csv", **{"a.csv": table(",")}) == plain
+
+
+FAULTS = """node,event,time,note
+n1,down,2026-03-01 04:10,fan
+n1,up,2026-03-02 09:00,
+n7,down,2026-03-25 16:30,link
+n7,up,2026-04-06 16:00,
+"""
+PLAN = "plan --history-nodes 64 --json --history h"
+
+
+def with_dates(form, text=FAULTS):
+    return re.sub(r"2026[^,]+", lambda date: f'"{datetime.fromisoformat(date[0]):{form}}"', text)
+
+
+HISTORIES = {
+    "code page": FAULTS.replace("fan", "Lüfter").encode("cp1252"),
+    "empty rows": FAULTS.replace("n7,down", "  \n,,,\nn7,down"),
+    "titles": "Faults, by node\n\nExported today\n" + FAULTS,
+    "sep": "sep=;\n" + FAULTS.replace(",", ";").replace("note", "note, if any"),
+    "header again": FAULTS.replace("n7,down", "node,event,time,note\nn7,down"),
+    "domain": FAULTS.replace("n1,up", "N1.example.org,up"),
+    "month first": with_dates("%m/%d/%Y %I:%M %p"),
+    "day first": with_dates("%d/%m/%y %H:%M"),
+    "dots": with_dates("%d.%m.%Y %H:%M"),
+    "year first": with_dates("%Y/%m/%d %H:%M"),
+    "words": with_dates("%b %d, %Y %H:%M"),
+}
+
+
+@pytest.mark.parametrize("form", HISTORIES)
+def test_every_form_of_a_history_gives_the_same_plan(run, form):
+    clean = run(PLAN, h=FAULTS)
+    assert clean[0] == 0 and run(PLAN, h=HISTORIES[form]) == clean
+
+
+@pytest.mark.parametrize(
+    ("history", "message"),
+    [
+        (with_dates("%d/%m/%Y", FAULTS.replace("25", "05")), "h:2: time: '01/03/2026' may begin"),
+        (with_dates("%d %B"), "h:2: time: '01 March' is not a date"),
+        (with_dates("%F %R XYZT"), "h:2: time: '2026-03-01 04:10 XYZT' is not a date"),
+        (FAULTS.replace("n7,up", "n7,back"), "h:5: event: 'back' is not one of"),
+        (FAULTS.replace("n7,up", ",up"), "h:5: node: is empty"),
+        (
+            FAULTS.replace("n7,down", "n1.a.org,down").replace("n7", "n1.b.org"),
+            "h:2: node: 'n1' may be one of several",
+        ),
+    ],
+    ids=["order", "year", "zone", "event", "node", "domains"],
+)
+def test_a_bad_cell_of_a_history_is_named(run, history, message):
+    status, _, errors = run(PLAN, h=history)
+    assert status == 2 and message in errors and len(errors.splitlines()) == 1
+
+
+def test_an_offset_after_utc_is_ahead_of_it():
+    assert moment("1 March 2026 12:00 UTC+2", 0) == moment("2026-03-01T10:00Z", 0)
+
+
+TREE = """- topology: fabric
+  cluster_default: true
+  tree:
+    switches:
+      - switch: 010
+        nodes: n[1-2],n5
+"""
+OTHER_TREE = TREE.replace("true", "false").replace("fabric", "old").replace("010", "s9")
+FLAT = "- topology: plain\n  cluster_default: true\n  flat: true\n"
+TOPOLOGIES = {
+    "wrapped": TREE.replace(",n5", ",\n          n5"),
+    "folded": TREE.replace("nodes: ", "nodes: >-\n          "),
+    "list": TREE.replace("n[1-2],n5", "['n[1-2]', n5]"),
+    "indented": "---\n" + textwrap.indent(TREE, "  "),
+    "default": OTHER_TREE + TREE.replace("true", "True"),
+    "flat default": FLAT + TREE.replace("true", "false"),
+}
+
+
+def read_yaml(folder, text):
+    (path := folder / "topology.yaml").write_text(text)
+    return read_source("slurm", path)
+
+
+@pytest.mark.parametrize("form", TOPOLOGIES)
+def test_every_form_of_yaml_gives_the_same_nodes(tmp_path, form):
+    nodes = read_yaml(tmp_path, TOPOLOGIES[form]).nodes
+    assert {name: node.switch for name, node in nodes.items()} == dict.fromkeys(
+        ["n1", "n2", "n5"], "010"
+    )
+
+
+def test_a_tree_and_blocks_are_both_read_and_other_topologies_are_named(tmp_path):
+    blocks = "- topology: racks\n  block:\n    blocks:\n      - {block: r1, nodes: n1}\n"
+    site = read_yaml(tmp_path, blocks + OTHER_TREE + TREE)
+    assert (site.nodes["n1"].switch, site.nodes["n1"].rack) == ("010", "r1")
+    [note] = site.notes
+    assert "'old' is left out" in note
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (TREE.replace("  tree", "\ttree"), ":3: is not YAML"),
+        (TREE + "        nodes: n9\n", ":5: has a key twice"),
+        (TREE.replace("switch: ", "name: "), ":5: an entry needs `switch`"),
+        (TREE.replace("n[1-2],n5", "{a: b}"), "is not a list of topologies: .*nodes"),
+        ("- topology: " + "[" * 900, "too deeply nested"),
+    ],
+    ids=["tab", "twice", "unnamed", "type", "nested"],
+)
+def test_bad_yaml_is_named(tmp_path, text, message):
+    with pytest.raises(InputError, match=message):
+        read_yaml(tmp_path, text)
+
+
+@pytest.fixture
+def init(tmp_path, capsys, monkeypatch):
+    """Run `config init` for a list of nodes; return its status, and the nodes or the errors."""
+
+    def resolve(name, *_, **__):
+        name.encode("idna")  # as the resolver does
+        raise socket.gaierror
+
+    def outrider(nodes):
+        monkeypatch.setattr(socket, "getaddrinfo", resolve)
+        path = tmp_path / "site.toml"
+        options = ["--for", "hosts", "--gpus", "8", "--out", str(path), "--nodes", nodes]
+        with pytest.raises(SystemExit) as ended:
+            main(["config", "init", *options])
+        if ended.value.code:
+            return ended.value.code, capsys.readouterr().err
+        return 0, [node["node"] for node in tomllib.loads(path.read_text())["fleet"]["nodes"]]
+
+    return outrider
+
+
+@pytest.mark.parametrize("nodes", ["n1\nn2\r\nn3\n", "n1 n2  n3", "n[1, 2], n3"])
+def test_names_of_nodes_may_have_blanks_or_lines_between_them(init, nodes):
+    assert init(nodes) == (0, ["n1", "n2", "n3"])
+
+
+def test_a_range_of_the_shell_gets_the_form_of_a_host_list(init):
+    status, errors = init("tray-{01..03}")
+    assert status == 2 and "gpu[01-03]" in errors and len(errors.splitlines()) == 1

@@ -20,7 +20,7 @@ from outrider.pci_addresses import normal_pci, pci_function
 from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, unknown_keys
-from outrider.user_text import TOO_DEEP, is_too_deep, read_text
+from outrider.user_text import TOO_DEEP, check_decoded, is_too_deep, read_text
 
 #: The context has no key `job`, so it is unknown whether a job runs. `null` means that none runs.
 UNKNOWN: Final = "unknown"
@@ -299,6 +299,7 @@ def load_context(path: Path | None, note: Note = quiet) -> Context:
         raise InputError(TOO_DEEP, file=str(path))
     if not isinstance(raw, dict):
         raise InputError("must be a JSON object", file=str(path))
+    check_decoded(raw, str(path))
     context = make_context(raw, str(path))
     strange = UnknownKeys(str(path), note)
     for key, near in unknown_keys(raw, _SHAPE):

@@ -22,6 +22,7 @@ from outrider import __version__
 from outrider.config.prometheus import PrometheusSection
 from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import UNREADABLE
+from outrider.user_text import read_text
 
 #: Decoded, an answer takes about ten times its size.
 ANSWER_BYTES_MAX: Final = 24 << 20
@@ -229,10 +230,7 @@ def one_line(text: str) -> str:
 
 
 def _secret(path: str) -> str:
-    try:
-        text = Path(path).read_text(encoding="utf-8-sig", errors="replace").strip()
-    except OSError as error:
-        raise InputError(f"cannot be read: {error.strerror}", file=path) from None
+    text = read_text(Path(path)).strip()
     if not text or not text.isprintable():
         raise InputError("must hold one line", file=path)
     return text

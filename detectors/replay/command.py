@@ -5,8 +5,8 @@ one kind of evidence, or with another limit, and compares the outcomes. Replays 
 so the difference comes from that evidence alone.
 """
 
-import codecs
 import gzip
+import json
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -39,7 +39,7 @@ from outrider.incidents import (
 )
 from outrider.parsers.text.hostlist import ranges
 from outrider.signals import Subject
-from outrider.user_text import on_one_line
+from outrider.user_text import decode, on_one_line
 
 #: Kinds of evidence that missing signals produce. They cannot be removed from a trace.
 FROM_SILENCE: Final = frozenset({"heartbeat", "witness"})
@@ -408,9 +408,11 @@ def open_trace(file: Path) -> Iterator[tuple[str, Iterator[bytes]]]:
 
 def _lines(stream: IO[bytes], name: str) -> Iterator[bytes]:
     """Yield the lines of a trace in bounded memory, as UTF-8 without a byte order mark."""
-    line = stream.readline(_LINE_BYTES_MAX).removeprefix(codecs.BOM_UTF8)
-    if line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        raise InputError("is UTF-16 text: save it as UTF-8", file=name)
+    line = stream.readline(_LINE_BYTES_MAX)
+    if (encoding := json.detect_encoding(line)) == "utf-8-sig":
+        line = decode(line).encode()
+    elif encoding != "utf-8":
+        raise InputError(f"is {encoding.upper()} text: save it as UTF-8", file=name)
     while line:
         if len(line) == _LINE_BYTES_MAX:
             raise InputError(f"has a line of more than {_LINE_BYTES_MAX >> 20} MiB", file=name)

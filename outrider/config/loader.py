@@ -14,7 +14,7 @@ import msgspec
 from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import JsonObject
 from outrider.unknown_keys import hint
-from outrider.user_text import TOO_DEEP, is_too_deep, read_text
+from outrider.user_text import TOO_DEEP, check_decoded, is_too_deep, read_text
 
 #: Position of a value: names of keys, and indexes in a list of tables.
 KeyPath = tuple[str | int, ...]
@@ -57,6 +57,7 @@ def read_toml(path: Path) -> tuple[JsonObject, str]:
         raise InputError("has a huge number", file=str(path)) from None
     if is_too_deep(table):
         raise InputError(TOO_DEEP, file=str(path))
+    check_decoded(table, str(path))
     return table, text
 
 

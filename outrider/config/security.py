@@ -3,7 +3,6 @@
 A secret is never part of the configuration or of a message.
 """
 
-import codecs
 import ipaddress
 import os
 import time
@@ -24,6 +23,7 @@ from outrider.protocol.credentials import (
 )
 from outrider.shell_commands import outrider_command
 from outrider.system.atomic_files import replace_file
+from outrider.user_text import decode
 
 
 class Team(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -246,12 +246,12 @@ def read_credentials(path: Path) -> tuple[NodeCredential, ...]:
 def read_private_lines(path: Path) -> tuple[str, ...]:
     """Return the lines of a file that only its owner and group can read. Raises InputError."""
     try:
-        text = path.read_bytes().removeprefix(codecs.BOM_UTF8).decode("ascii")
+        text = decode(path.read_bytes())
         mode = path.stat().st_mode
     except OSError as error:
         raise InputError(f"cannot be read: {error.strerror}", file=str(path)) from None
-    except UnicodeDecodeError:
-        raise InputError("is not hexadecimal", file=str(path)) from None
+    if not text.isascii():
+        raise InputError("is not hexadecimal", file=str(path))
     if mode & 0o007:
         raise InputError(
             f"is open to everybody (mode {mode & 0o777:03o}): chmod 600", file=str(path)

@@ -1,11 +1,10 @@
 """A site's own failures as the input of a plan: their rate, repair times, and bursts."""
 
-import csv
 import json
 import math
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from datetime import datetime
 from pathlib import Path
 from typing import Final
 
@@ -13,8 +12,11 @@ import msgspec
 
 from outrider.config.plan import PlanSection
 from outrider.errors import InputError
+from outrider.host_names import HostNames, split_domain
+from outrider.parsers.text.tables import Row, read_numbers, read_table
 from outrider.plan.calculation import RATES, FleetEstimates, FleetPlan, estimates, make_plan
 from outrider.reliability import DAY_SECONDS
+from outrider.time_spans import is_day_first, read_date
 from outrider.user_text import TOO_DEEP, read_text
 
 #: Words of the column `event`: a node goes out of service, or comes back.
@@ -93,7 +95,7 @@ def read_history(path: Path, nodes: float | None) -> FailureHistory:
         events, since, until, reported = _read_report(text, path)
         nodes = nodes or reported
     else:
-        events = _read_table(text, path)
+        events = _read_table(text, str(path))
         since, until = (edge((t for t, _, _ in events), default=0.0) for edge in (min, max))
     named = len({node for _, node, _ in events})
     if not nodes or not named <= nodes < math.inf:
@@ -142,28 +144,56 @@ def _read_report(text: str, path: Path) -> tuple[list[Event], float, float, floa
         raise InputError(f"is {_FORMS}", file=str(path)) from None
 
 
-def _read_table(text: str, path: Path) -> list[Event]:
-    lines = text.strip().splitlines()
-    rows = csv.reader(lines, delimiter=max(",;\t", key=(lines or [""])[0].count))
-    try:
-        heads = [name.strip().lower() for name in next(rows, [])]
-        if not ({"node", "event"} <= set(heads) and {"day", "time"} & set(heads)):
-            raise InputError(f"is {_FORMS}", file=str(path))
-        return [
-            _event(dict(zip(heads, map(str.strip, row), strict=False))) for row in rows if any(row)
-        ]
-    except ValueError, KeyError, OverflowError, csv.Error:
-        reason = (
-            f"needs a node, a day (a number) or a time (ISO 8601), and one of {', '.join(EVENTS)}"
-        )
-        raise InputError(reason, file=str(path), line=rows.line_num) from None
-
-
-def _event(row: dict[str, str]) -> Event:
-    if "day" in row:
-        t = float(row["day"].replace(",", ".")) * DAY_SECONDS
+def _read_table(text: str, file: str) -> list[Event]:
+    table = read_table(text, _is_header, file)
+    if table is None:
+        raise InputError(f"is {_FORMS}", file=file)
+    names = [name.lower() for name in table[0].cells]
+    rows = list(table[1])
+    if "day" in names:
+        times = _read_days(rows, names.index("day"), file)
     else:
-        t = datetime.fromisoformat(row["time"]).timestamp()
-    if not math.isfinite(t) or not row["node"]:
-        raise ValueError(row)
-    return t, row["node"].lower(), EVENTS[row["event"].lower()]
+        times = _read_dates(rows, names.index("time"), file)
+    events = []
+    for row, t, node in zip(rows, times, _read_nodes(rows, names.index("node"), file), strict=True):
+        event = row.cells[names.index("event")]
+        if event.lower() not in EVENTS:
+            reason = f"{event[:40]!r} is not one of {', '.join(EVENTS)}"
+            raise InputError(reason, file=file, line=row.line, key="event")
+        events.append((t, node, EVENTS[event.lower()]))
+    return events
+
+
+def _is_header(cells: list[str]) -> bool:
+    names = {name.lower() for name in cells}
+    return {"node", "event"} <= names and not names.isdisjoint({"day", "time"})
+
+
+def _read_days(rows: list[Row], column: int, file: str) -> Iterator[float]:
+    for row, day in zip(rows, read_numbers(rows, column, file), strict=True):
+        if day is None or not math.isfinite(day * DAY_SECONDS):
+            reason = f"{row.cells[column][:40]!r} is not a number; dates go into a column `time`"
+            raise InputError(reason, file=file, line=row.line, key="day")
+        yield day * DAY_SECONDS
+
+
+def _read_dates(rows: list[Row], column: int, file: str) -> Iterator[float]:
+    day_first = is_day_first(row.cells[column] for row in rows)
+    for row in rows:
+        try:
+            yield read_date(row.cells[column], day_first)
+        except ValueError as error:
+            reason = f"{row.cells[column][:40]!r} {error}"
+            raise InputError(reason, file=file, line=row.line, key="time") from None
+
+
+def _read_nodes(rows: list[Row], column: int, file: str) -> Iterator[str]:
+    """Yield the node of each row under one name, whether or not the row has its domain."""
+    written = {row.cells[column].lower() for row in rows}
+    hosts = HostNames(written - {label for label, domain in map(split_domain, written) if domain})
+    for row in rows:
+        name = row.cells[column].lower()
+        if not name or (host := hosts.find(name)) is None:
+            reason = f"{name[:60]!r} may be one of several hosts" if name else "is empty"
+            raise InputError(reason, file=file, line=row.line, key="node")
+        yield host

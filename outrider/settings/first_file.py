@@ -6,6 +6,7 @@ person is at the terminal, and writes only the settings that every site needs.
 
 import ipaddress
 import os
+import re
 import shutil
 import socket
 import sys
@@ -300,8 +301,12 @@ def _text(value: str | Path) -> str:
 
 
 def _hosts(text: str, option: str) -> list[str]:
+    """Return the names of host lists, between which there may be blanks or line breaks."""
+    if odd := re.search(r"[^\w\s.,:\[\]-]", text):
+        reason = f"{odd[0]!r} is in no host name: write a list such as gpu[01-03],login1"
+        raise InputError(reason, key=option)
     try:
-        return expand(text)
+        return expand(re.sub(r"\s+(?![^\[]*\])", ",", text))
     except ValueError as error:
         raise InputError(str(error), key=option) from None
 
@@ -348,7 +353,7 @@ def _address(name: str, *, is_only: bool) -> str | None:
     """Return the address of a host. A loopback address is right only if there is one node."""
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except OSError:
+    except OSError, UnicodeError:  # the latter: a label is empty or too long
         return None
     addresses = (str(entry[4][0]) for entry in found)
     usable = (

@@ -64,7 +64,11 @@ def test_reads_a_report_from_its_first_record(tmp_path):
         (table(), (), "--history-nodes: give the size"),
         (table(), ("--history-nodes", "3"), "names 12 nodes"),
         (table(), ("--history-nodes", "100", "--afr", "0.1"), "leave out --afr"),
-        ("day,node,event\n1,a,down\nlater,a,up", ("--history-nodes", "9"), "h:3: needs a node"),
+        (
+            "day,node,event\n1,a,down\nlater,a,up",
+            ("--history-nodes", "9"),
+            "h:3: day: 'later'",
+        ),
         ("day,node,event\n", ("--history-nodes", "9"), "has no failure"),
         ("", (), "is neither"),
         ('{"outages": 3}', (), "is neither"),

@@ -120,7 +120,7 @@ def _sampled_at(series: ResultSeries, probes: list[float]) -> Iterator[float]:
 
 def _series(source: Source, history: History) -> Iterator[ResultSeries]:
     try:
-        text = source.read(FILE_BYTES_MAX).removeprefix(b"\xef\xbb\xbf")
+        text = source.read(FILE_BYTES_MAX)
         answer = msgspec.json.decode(text, type=QueryResponse[QueryResult])
     except UNREADABLE as error:
         why = f"is not a whole answer of query_range: {one_line(str(error))}"

@@ -77,7 +77,7 @@ def _name(source: Source) -> str:
 def _is_data(source: Source) -> bool:
     """Return whether a file has only records, whose fields are not those of a log."""
     suffix = Path(_name(source)).suffix
-    head = source.head.decode("utf-8-sig", "replace").lstrip()
+    head = source.head.decode("utf-8", "replace").lstrip()
     if suffix in (".json", ".jsonl", ".ndjson") and re.match(r"[\[\s]*\{", head):
         fields, other_content = " ".join(set(_JSON_KEY.findall(head))), _NO_JSON_DATA
     elif suffix in (".csv", ".tsv"):

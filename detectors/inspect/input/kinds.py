@@ -96,7 +96,7 @@ _SECTIONS: Final = re.compile(
 #: An answer of Prometheus's HTTP API, also with sorted keys. Loki's has the same frame, around
 #: streams of lines.
 _ANSWER: Final = re.compile(
-    rb'(?:\xef\xbb\xbf)?\s*\{(?:\s*"status": *"(?:success|error)",[^{]{0,200}?)?\s*'
+    rb'\s*\{(?:\s*"status": *"(?:success|error)",[^{]{0,200}?)?\s*'
     rb'(?:"data": *\{\s*"result(?:Type)?":(?!\s*(?:"streams"|\[\s*\{\s*"stream"))|"errorType":)'
 )
 _TRACE: Final = re.compile(r'^\s*\{"kind": ?"fleet"|"t": ?[\d.]+.{0,40}"kind": ?"\w+"')

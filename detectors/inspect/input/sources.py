@@ -21,7 +21,7 @@ from outrider.errors import InputError
 from outrider.parsers.text.prefixes import last_message
 from outrider.parsers.text.wrappers import Unwrapper, visible
 from outrider.unknown_keys import Note, quiet
-from outrider.user_text import encoding_of
+from outrider.user_text import log_encoding
 
 _CHUNK_BYTES: Final = 1 << 16
 _ZSTD: Final = b"\x28\xb5\x2f\xfd"
@@ -220,7 +220,7 @@ class Source:
         self.early_damage = stream.damage if isinstance(stream, Unpacked) else None
         self.is_longer_than_head = len(self.head) == head_bytes
         self._raw_head = self.head
-        self._encoding = None if self.head[:1] == b"\x80" else encoding_of(self.head)
+        self._encoding = "utf-8" if self.head[:1] == b"\x80" else log_encoding(self.head)
         self._ends_lines_with_cr = False
         self.head = self._recoder()(self.head)
         # A progress bar begins with a carriage return, or has newlines too.
@@ -285,8 +285,8 @@ class Source:
     def _recoder(self) -> Callable[[bytes], bytes]:
         """Return a function that turns the content, piece by piece, into lines of UTF-8."""
         decoder = None
-        if self._encoding not in (None, "utf-8-sig"):
-            decoder = codecs.getincrementaldecoder(str(self._encoding))("replace")
+        if self._encoding != "utf-8":
+            decoder = codecs.getincrementaldecoder(self._encoding)("replace")
 
         def recode(piece: bytes) -> bytes:
             piece = decoder.decode(piece).encode(errors="replace") if decoder else piece

@@ -46,7 +46,6 @@ class LineOrigin(NamedTuple):
 
 def visible_text(line: str) -> str:
     """Return the line as a terminal shows it: without colours and overwritten text."""
-    line = line.removeprefix("\ufeff")
     if "\x1b" in line:
         line = _ANSI.sub("", line)
     elif "[0m" in line:

@@ -24,6 +24,7 @@ import msgspec
 
 from outrider.parsers.text.kernel_log_prefix import begins_as_kernel_message, split_record
 from outrider.parsers.text.prefixes import visible_text
+from outrider.parsers.text.tables import TITLE_ROWS_MAX, delimiter_of
 from outrider.protocol.wire import UNREADABLE
 
 #: Non-empty lines at the beginning of a log by which its form is recognised.
@@ -108,8 +109,6 @@ _HOSTS: Final = (
 )
 #: dmesg and journalctl indent the further lines of a message by the width of their prefix.
 _CONTINUATION: Final = " " * 12
-#: Rows that may be above the header of a table: a title, a date, Excel's `sep=;`.
-TITLE_ROWS_MAX: Final = 6
 _INSIDE: Final = ("_source", "result", "jsonPayload", "attributes", "fields")
 _TIMES: Final = ("time", "@timestamp", "timestamp", "_time", "date", "ts")
 #: A record with one of these is not a line of a log: a trainer's metrics, a trace, a flight record.
@@ -326,9 +325,7 @@ class _Csv:
 
     def __init__(self, lines: Sequence[bytes]) -> None:
         lines = lines[self._title_rows(lines) :]
-        self._separator = next(
-            (separator for separator in ";\t|" if self._is_head(lines[:1], separator)), ","
-        )
+        self._separator = delimiter_of(b"".join(lines[:1]).decode("utf-8", "replace")) or ","
         rows = [row for line in lines if (row := _row(line, self._separator))]
         self._count = Counter(map(len, rows)).most_common(1)[0][0] if rows else 0
         rows = [row for row in rows if len(row) == self._count]
@@ -350,10 +347,6 @@ class _Csv:
             if names & self._NAMES and not names.isdisjoint(_HOSTS):
                 return at
         return 0
-
-    def _is_head(self, lines: Sequence[bytes], separator: str) -> bool:
-        names = [name.strip().lower() for line in lines for name in _row(line, separator)]
-        return len(names) > 1 and not self._NAMES.isdisjoint(names)
 
     def feed(self, block: bytes, last: bool) -> bytes:
         return b"\n".join([self._text(line) for line in block.split(b"\n")])

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from xml.parsers import expat
 
 from outrider.parsers.text.parallel_shell import outputs_by_host, text_of
+from outrider.parsers.text.tables import delimiter_of
 from outrider.user_text import NESTING_MAX, TOO_DEEP, is_too_deep
 
 
@@ -418,13 +419,13 @@ def _cells(header: str, ruler: str, line: str) -> dict[str, str]:
     if "|" in header:
         cells = [cell.strip().strip('"') for cell in line.split("|")]
         return dict(zip(names, cells, strict=False))
-    if separator := _SEPARATOR.search(header) or re.search("\t", header):
+    if separator := delimiter_of(header):
         # A list of nodes has commas in its brackets, and a reason at the end may have anything.
         most = len(names) - 1 if names[-1:] == ["REASON"] else 0
-        cells = re.split(rf"{separator[0]}(?![\d,-]{{1,400}}\])", line, maxsplit=most)
-        if f'{separator[0]}"' in f"{separator[0]}{line}":  # a spreadsheet has quoted its cells
+        cells = re.split(rf"{separator}(?![\d,-]{{1,400}}\])", line, maxsplit=most)
+        if f'{separator}"' in f"{separator}{line}":  # a spreadsheet has quoted its cells
             with suppress(csv.Error):
-                cells = next(csv.reader([line], delimiter=separator[0]))
+                cells = next(csv.reader([line], delimiter=separator))
         if not "".join(cells[len(names) :]).strip():  # `sacct -p` ends a row with a separator
             del cells[len(names) :]
         is_whole = len(cells) == len(names)

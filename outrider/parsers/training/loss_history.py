@@ -4,19 +4,16 @@ The forms are `trainer_state.json` of transformers, tables as Weights & Biases, 
 Lightning export them, `results.csv` of Ultralytics, and TensorBoard's event files.
 """
 
-import csv
-import io
 import json
 import re
 from collections.abc import Collection, Iterator
-from itertools import islice
 from typing import Final, NamedTuple
 
 from outrider.errors import InputError
-from outrider.parsers.text.wrappers import TITLE_ROWS_MAX
+from outrider.parsers.text.tables import Row, is_number, read_numbers, read_table
 from outrider.parsers.training import tensorboard_events
 from outrider.parsers.training.loss_names import is_among_moving_targets
-from outrider.user_text import TOO_DEEP, encoding_of
+from outrider.user_text import TOO_DEEP, decode
 
 HISTORY_BYTES_MAX: Final = 256 << 20
 #: Names as `_plain` writes them; an earlier one is preferred. W&B's `Step` counts calls of `log`.
@@ -45,10 +42,8 @@ _LOG_HISTORY: Final = re.compile(r'"log_history"\s*:\s*\[')
 #: A JSON object, which may follow a few comments, titles or a fence of Markdown.
 _JSON_START: Final = re.compile(r"\{|(?:[^\n{]{0,400}\n){1,6}\{\s*\"")
 _STATE_STEPS: Final = re.compile(rb'"(?:global_step|max_steps)"\s*:\s*(\d{1,18})')
-#: An empty row, a rule, or a fence of Markdown.
-_DECORATION: Final = re.compile(r"^(?:[-=_,;\t ]++|```\w*)(?=\r?$)", re.MULTILINE)
 #: How tables say that a row has no such value.
-_NO_VALUE: Final = ("", "-", "n/a", "none", "no log")
+_NO_VALUE: Final = ("", "-", "n/a", "#n/a", "na", "null", "none", "no log")
 _BETWEEN: Final = re.compile(r"[\s,]*")
 _HEAD_BYTES: Final = 1 << 16
 
@@ -80,50 +75,38 @@ def is_history(head: bytes) -> bool:
     """Return whether a file that begins so is a loss history."""
     if tensorboard_events.is_events(head):
         return True
-    text = head.decode("utf-8-sig", "replace").lstrip()
+    text = head.decode("utf-8", "replace").lstrip()
     if _JSON_START.match(text):
         return _LOG_HISTORY.search(text) is not None
-    text = _DECORATION.sub("", text).lstrip()
-    lines = text.splitlines()
-    at = _title_rows(lines)
+    try:
+        header, rows = _table(text if len(head) < _HEAD_BYTES else text.rpartition("\n")[0], "")
+    except InputError:
+        return False
+    step, _ = _read_header(header.cells)
     # A log that prints such a table has other lines below it, and stays a log.
-    whole = lines[at:] if len(head) < _HEAD_BYTES else lines[at:-1]
-    is_plain = not at and any(word in _plain(text[:4096].partition("\n")[0]) for word in _STEPS)
-    return _begins_table(_first_rows(lines) if is_plain else list(filter(None, whole)))
+    is_plain = header.line == 1 and _plain(header.cells[step]) not in ("iter", "epoch", "epochs")
+    checked = rows[:1] if is_plain else rows
+    return (is_plain or bool(rows)) and all(is_number(row.cells[step]) for row in checked)
 
 
 def is_finished(content: bytes) -> bool:
-    """Return whether a history says that its run has ended; only `trainer_state.json` can."""
-    encoding = encoding_of(content[:_HEAD_BYTES])
-    text = content.decode(encoding, "replace").encode() if encoding else content
-    steps = _STATE_STEPS.findall(text)
-    return b'"train_runtime"' in text or (len(steps) == 2 and steps[0] == steps[1])
+    """Return whether a history in UTF-8 says that its run has ended; only a trainer's state can."""
+    steps = _STATE_STEPS.findall(content)
+    return b'"train_runtime"' in content or (len(steps) == 2 and steps[0] == steps[1])
 
 
-def _title_rows(lines: list[str]) -> int:
-    """Return how many lines are above the header of a table of losses; 0 if there is none."""
-    rows = range(min(TITLE_ROWS_MAX + 1, len(lines) - 1))
-    return next((at for at in rows if _begins_table(_first_rows(lines[at : at + 3]))), 0)
+def _table(text: str, file: str) -> tuple[Row, list[Row]]:
+    """Return the header and the rows of metrics. Raises InputError."""
+    table = read_table(text, _is_header, file)
+    if table is None:
+        raise InputError("has no training loss, or several without a total", file=file)
+    header, rows = table[0], list(table[1])
+    has_units = len(rows) > 1 and not any(map(is_number, rows[0].cells))
+    return header, rows[has_units:]
 
 
-def _first_rows(lines: list[str]) -> list[str]:
-    """Return a header with its first row of metrics, which may be below a row of units."""
-    lines = lines[:1] + list(filter(None, lines[1:4]))
-    return lines[:2] if _begins_table(lines[:2]) else lines[:3]
-
-
-def _is_units_row(row: list[str], header: list[str]) -> bool:
-    return len(row) == len(header) and all(_number(cell) is None for cell in row)
-
-
-def _begins_table(lines: list[str]) -> bool:
-    try:
-        header, *rows = csv.reader(lines, delimiter=_delimiter(lines[0]))
-        step, runs = _read_header(header)
-        rows = rows[1:] if len(rows) > 1 and _is_units_row(rows[0], header) else rows
-        return bool(runs) and all(row == header or _number(row[step]) is not None for row in rows)
-    except csv.Error, ValueError, IndexError:
-        return False
+def _is_header(cells: list[str]) -> bool:
+    return bool(_read_header(cells)[1])
 
 
 def read_histories(content: bytes, file: str) -> dict[str, list[Point]]:
@@ -136,12 +119,12 @@ def read_histories(content: bytes, file: str) -> dict[str, list[Point]]:
         if tensorboard_events.is_events(content):
             runs = {"": _from_events(content)}
         else:
-            text = content.decode(encoding_of(content[:_HEAD_BYTES]) or "utf-8", "replace")
+            text = decode(content)
             is_json = _JSON_START.match(text.lstrip()) is not None
             runs = {"": list(_from_state(text, file))} if is_json else _from_table(text, file)
     except RecursionError:
         raise InputError(TOO_DEEP, file=file) from None
-    except (ValueError, csv.Error) as error:
+    except ValueError as error:
         raise InputError(f"is not a loss history: {error}", file=file) from None
     if not any(runs.values()):
         raise InputError("has no training loss, or several without a total", file=file)
@@ -160,42 +143,39 @@ def _from_state(text: str, file: str) -> Iterator[Point]:
         entry, at = decoder.raw_decode(text, counted)
         if isinstance(entry, dict) and entry.get("loss") is not None:
             keys = ("step", "loss", "grad_norm", "learning_rate")
-            cells = ["" if entry.get(key) is None else str(entry[key]) for key in keys]
+            row = Row(line, ["" if entry.get(key) is None else str(entry[key]) for key in keys])
             moves = is_among_moving_targets("loss", entry)
-            yield _point(cells, file, line)._replace(has_moving_target=moves)
+            [point] = _points([row], 0, _Columns(1, 2, 3), file, are_steps_whole=False)
+            yield point._replace(has_moving_target=moves)
 
 
 def _from_table(text: str, file: str) -> dict[str, list[Point]]:
-    text = _DECORATION.sub("", text).lstrip()
-    first = text[:_HEAD_BYTES].splitlines() or [""]
-    titles = _title_rows(first)
-    rows = csv.reader(io.StringIO(text, newline=None), delimiter=_delimiter(first[titles]))
-    header: list[str] = next(islice(rows, titles, None), [])
+    (_, header), rows = _table(text, file)
     step, columns = _read_header(header)
     name_at = header.index("run") if "run" in header else None
     parts = _loss_parts(header)
     names = [_loss_name(_plain(cell.rpartition(" - ")[2])) for cell in header]
-    moves = {
-        run: is_among_moving_targets(header[own.loss], [names[own.loss], *_titles_of(run, header)])
-        for run, own in columns.items()
-    }
     runs: dict[str, list[Point]] = {}
-    for count, row in enumerate(rows):
-        if row == header or (count == 0 and _is_units_row(row, header)):  # a resume repeats it
-            continue
-        row.extend([""] * (len(header) - len(row)))
-        for name, indices in columns.items():
-            if row[indices.loss].strip().lower() not in _NO_VALUE:
-                cells = ["" if at is None else row[at] for at in (step, *indices)]
-                points = runs.setdefault(name if name_at is None else row[name_at], [])
-                point = _point(cells, file, rows.line_num, "loss" if parts else names[indices.loss])
-                if parts:
-                    generator = (
-                        _point([row[step], row[at], "", ""], file, point.line) for at in parts
-                    )
-                    point = point._replace(loss=sum(point.loss for point in generator))
-                points.append(point._replace(has_moving_target=True) if moves[name] else point)
+    for run, own in columns.items():
+        titles = [names[own.loss], *_titles_of(run, header)]
+        moves = is_among_moving_targets(header[own.loss], titles)
+        name = "loss" if parts else names[own.loss]
+        filled = [row for row in rows if row.cells[own.loss].lower() not in _NO_VALUE]
+        is_whole = "epoch" not in header[step].lower() and not _has_padded_steps(filled, step, own)
+        summands = (
+            _points(filled, step, own._replace(loss=at), file, are_steps_whole=is_whole)
+            for at in parts or [own.loss]
+        )
+        for row, *points in zip(filled, *summands, strict=True):
+            loss = sum(point.loss for point in points)
+            point = points[0]._replace(loss=loss, name=name, has_moving_target=moves)
+            runs.setdefault(run if name_at is None else row.cells[name_at], []).append(point)
     return runs
+
+
+def _has_padded_steps(rows: list[Row], step: int, own: _Columns) -> bool:
+    """Return whether steps are written as the losses are, with three decimals: `7.000`, `2.514`."""
+    return all(row.cells[step][-4:] == f"{row.cells[own.loss][-4:-3]}000" for row in rows)
 
 
 def _titles_of(run: str, header: list[str]) -> list[str]:
@@ -204,10 +184,9 @@ def _titles_of(run: str, header: list[str]) -> list[str]:
 
 def _loss_parts(header: list[str]) -> list[int]:
     """Return the columns whose sum is the training loss in a table of Ultralytics; else none."""
-    titles = [cell.strip() for cell in header]
-    if titles[:1] != ["epoch"] or not {"lr/pg0", "x/lr0"}.intersection(titles):
+    if header[:1] != ["epoch"] or not {"lr/pg0", "x/lr0"}.intersection(header):
         return []
-    return [at for at, title in enumerate(titles) if title.startswith("train/")]
+    return [at for at, title in enumerate(header) if title.startswith("train/")]
 
 
 def _loss_name(plain: str) -> str:
@@ -227,7 +206,7 @@ def _read_header(header: list[str]) -> tuple[int, dict[str, _Columns]]:
         return 0, {"": _Columns(parts[0], None, None)}
     step = _first(_STEPS + _EPOCHS, names)
     if step is None:
-        raise ValueError("its first line names no column `step`")
+        return 0, {}
     keys: dict[str, dict[str, int]] = {}
     for at, title in enumerate(header):
         run, _, key = title.rpartition(" - ")
@@ -283,22 +262,15 @@ def _plain(name: str) -> str:
     return " ".join(re.findall(r"[^\W_]+", name.lower()))
 
 
-def _delimiter(text: str) -> str:
-    return max(",;\t", key=text.partition("\n")[0].count)
-
-
-def _point(cells: list[str], file: str, line: int, name: str = "loss") -> Point:
-    """Return the point of step, loss, gradient norm and learning rate, given as text."""
-    step, loss, norm, rate = map(_number, cells)
-    if step is None or not 0 <= step < 2**53:
-        raise InputError(f"{cells[0][:40]!r} is not a step", file=file, line=line)
-    if loss is None:
-        raise InputError(f"{cells[1][:40]!r} is not a loss", file=file, line=line)
-    return Point(int(step), loss, norm, rate, line, name)
-
-
-def _number(text: str) -> float | None:
-    try:
-        return float(text.replace(",", "."))  # spreadsheets write the decimal mark of their country
-    except ValueError:
-        return None
+def _points(
+    rows: list[Row], step_at: int, own: _Columns, file: str, *, are_steps_whole: bool
+) -> Iterator[Point]:
+    steps = read_numbers(rows, step_at, file, are_counts=are_steps_whole)
+    metrics = ([None] * len(rows) if at is None else read_numbers(rows, at, file) for at in own)
+    for row, step, loss, norm, rate in zip(rows, steps, *metrics, strict=True):
+        if step is None or not 0 <= step < 2**53:
+            raise InputError(f"{row.cells[step_at][:40]!r} is not a step", file=file, line=row.line)
+        if loss is None:
+            reason = f"{row.cells[own.loss][:40]!r} is not a loss"
+            raise InputError(reason, file=file, line=row.line)
+        yield Point(int(step), loss, norm, rate, row.line)

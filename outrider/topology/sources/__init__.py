@@ -13,7 +13,7 @@ import msgspec
 from outrider.errors import InputError
 from outrider.topology.discovered import DiscoveredSite
 from outrider.topology.sources import infiniband, kubernetes, lldp, slurm
-from outrider.user_text import TOO_DEEP, read_text
+from outrider.user_text import TOO_DEEP, check_decoded, read_text
 
 #: Reads one file: (its text, its name) -> what it describes.
 Reader = Callable[[str, str], DiscoveredSite]
@@ -80,14 +80,16 @@ def read_source(kind: str, path: Path) -> DiscoveredSite:
 
 
 def _check_names(site: DiscoveredSite, file: str) -> None:
-    """Reject names with line breaks or surrogates, which fit into no configuration file."""
+    """Reject names that are garbled, or that fit into no configuration file."""
     names = [
         name
         for node in site.nodes.values()
         for value in msgspec.structs.astuple(node)
         for name in _texts(value)
     ]
-    for name in (*site.nodes, *names, *(end for ends in site.links for end in ends)):
+    names += [*site.nodes, *(end for ends in site.links for end in ends)]
+    check_decoded(names, file)
+    for name in names:
         if not name.isprintable():
             raise InputError(f"a name that cannot be printed: {name[:60]!r}", file=file)
 

@@ -7,24 +7,22 @@ slurm.conf(5) and scontrol(1).
 """
 
 import re
+from typing import Any
+
+import msgspec
+lazy import yaml
 
 from outrider.errors import InputError
 from outrider.parsers.text.hostlist import expand
 from outrider.topology.discovered import DiscoveredSite
+from outrider.user_text import TOO_DEEP
 
 #: Most pairs of (switch or block, member) in one file; the largest sites have some 10,000 switches
 #: and 100,000 nodes.
 PAIRS_MAX = 1_000_000
 #: A value may be quoted, and a list may have spaces after its commas.
 _PAIR = re.compile(r'\b(\w+)\s*=\s*("[^"]*"|\S+(?:(?<=,) +(?!\w+\s*=)\S+)*)')
-#: The lines of `topology.yaml` that matter, and the keys of `topology.conf` for them.
-_YAML_LINE = re.compile(r"\s*(?:- +)?(\w+): *(\S.*)?")
-_YAML_KEYS = {
-    "switch": "switchname",
-    "block": "blockname",
-    "nodes": "nodes",
-    "children": "switches",
-}
+_YAML_START = re.compile(r"(?m)^(?: *- +\w+|[^#=\n]{0,40}\btopology\W?) *:")
 _GROUP_KEYS = ("switchname", "blockname")
 #: What people put between or around names, and no name has.
 _NO_NAME = re.compile(r"[\s;'\"“”]")
@@ -37,8 +35,7 @@ _GPUS = re.compile(r"(?:^|,)(?:gres/)?gpu(?::[^,:()]*[^\d,:()][^,:()]*)?(?::(\d+
 def read(text: str, file: str) -> DiscoveredSite:
     """Read any of these formats."""
     site = DiscoveredSite()
-    is_yaml = re.search(r"(?m)^- +\w+:", text) is not None
-    found = _yaml_entries(text, file) if is_yaml else _entries(text, file, site.notes)
+    found = (_yaml_entries if _YAML_START.search(text) else _entries)(text, file, site.notes)
     entries = [entry for entry in found if entry[1]]
     if nodes_of := [entry for entry in entries if "nodename" in entry[1]]:
         defaults: dict[str, str] = {}
@@ -93,31 +90,80 @@ def _add_nodes(site: DiscoveredSite, pairs: dict[str, str], file: str, line: int
         site.add_node(name, address="" if address == name else address, gpus=gpus)
 
 
-def _yaml_entries(text: str, file: str) -> list[tuple[int, dict[str, str]]]:
-    """Return the switches or blocks of the default topology, as Slurm's manual writes them."""
-    topologies: list[list[tuple[int, dict[str, str]]]] = []
-    default = 0
-    entry: dict[str, str] = {}
-    for number, raw in enumerate(text.splitlines(), 1):
-        found = _YAML_LINE.fullmatch(raw.partition("#")[0].rstrip())
-        if raw.startswith("- "):
-            topologies.append([])
-        if found is None or not topologies:
-            continue
-        key, value = found[1], (found[2] or "").strip("\"'")
-        if value.startswith(("{", "[{")) or (key in ("nodes", "children") and not value):
-            reason = "write each key on a line of its own, with a host list as its value"
-            raise InputError(reason, file=file, line=number, key=key)
-        if key == "cluster_default" and value == "true":
-            default = len(topologies) - 1
-        elif key in _YAML_KEYS and value:
-            if raw.lstrip().startswith("- "):
-                topologies[-1].append((number, entry := {}))
-            entry[_YAML_KEYS[key]] = value
-    return [
-        (line, dict(sorted(pairs.items(), key=lambda pair: not pair[0].endswith("name"))))
-        for line, pairs in topologies[default]
-    ]
+class _Group(msgspec.Struct):
+    """A switch or a block of `topology.yaml`."""
+
+    line: int
+    switch: str = ""
+    block: str = ""
+    nodes: str | list[str] = ""
+    children: str | list[str] = ""
+
+    def pairs(self) -> dict[str, str]:
+        """Return it with the keys of `topology.conf`."""
+        name = {"blockname": self.block} if self.block else {"switchname": self.switch}
+        return name | {
+            key: hosts if isinstance(hosts, str) else ",".join(hosts)
+            for key, hosts in (("nodes", self.nodes), ("switches", self.children))
+        }
+
+
+class _Groups(msgspec.Struct):
+    switches: list[_Group] = []
+    blocks: list[_Group] = []
+
+
+class _Topology(msgspec.Struct):
+    topology: str = ""
+    cluster_default: str = ""
+    tree: _Groups | None = None
+    block: _Groups | None = None
+
+
+def _load_yaml(text: str, file: str) -> list[_Topology]:
+    class Loader(yaml.BaseLoader):
+        """Leaves each value a string, as the name `010` must be, and notes each mapping's line."""
+
+        def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
+            mapping = super().construct_mapping(node, deep)
+            if len(mapping) < len(node.value):
+                raise InputError("has a key twice", file=file, line=node.start_mark.line + 1)
+            return mapping | {"line": node.start_mark.line + 1}
+
+    try:
+        documents = yaml.load_all(text, Loader)
+        lists = msgspec.convert(list(filter(None, documents)), list[list[_Topology]])
+    except yaml.MarkedYAMLError as error:
+        line = error.problem_mark.line + 1 if error.problem_mark else None
+        raise InputError(f"is not YAML: {error.problem}", file=file, line=line) from None
+    except (yaml.YAMLError, msgspec.ValidationError) as error:
+        reason = str(error).partition("\n")[0].replace("$[0]", "$")
+        raise InputError(f"is not a list of topologies: {reason}", file=file) from None
+    except RecursionError:
+        raise InputError(TOO_DEEP, file=file) from None
+    return [topology for topologies in lists for topology in topologies]
+
+
+def _yaml_entries(text: str, file: str, notes: list[str]) -> list[tuple[int, dict[str, str]]]:
+    """Return the switches of one tree, and the blocks of one block topology.
+
+    Of each kind that is the default topology, or else the first.
+    """
+    topologies = _load_yaml(text, file)
+    topologies.sort(key=lambda entry: entry.cluster_default.lower() not in ("true", "yes", "on"))
+    tree = next((entry for entry in topologies if entry.tree), None)
+    block = next((entry for entry in topologies if entry.block), None)
+    groups: list[_Group] = []
+    for entry in topologies:
+        if entry is tree or entry is block:
+            for part in filter(None, (entry.tree, entry.block)):
+                groups += part.switches + part.blocks
+        else:
+            reason = "only one tree and one block topology are read"
+            notes.append(f"{file}: the topology {entry.topology[:60]!r} is left out: {reason}")
+    if unnamed := next((group for group in groups if not (group.switch or group.block)), None):
+        raise InputError("an entry needs `switch` or `block`", file=file, line=unnamed.line)
+    return [(group.line, group.pairs()) for group in groups]
 
 
 def _entries(text: str, file: str, notes: list[str]) -> list[tuple[int, dict[str, str]]]:
