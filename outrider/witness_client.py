@@ -1,34 +1,110 @@
-"""Blocking requests to one witness, for processes that must stay small and load no aiohttp."""
+"""Blocking requests to one witness, for commands and for processes that must load no aiohttp.
+
+No proxy is used and no redirect is followed, because they would get the token. An event loop uses
+`detectors.witness.api.async_client`.
+"""
 
 import contextlib
 import http.client
+import socket
 import ssl
+from collections.abc import Mapping
 from typing import Final
 
 from outrider.config.witness import Member
 from outrider.errors import InputError
-from outrider.protocol.wire import UNREADABLE
+from outrider.protocol.wire import FORMAT_HEADER, UNREADABLE
 
 #: What a request, or the decoding of its answer, may raise.
 REQUEST_ERRORS: Final = (OSError, ValueError, InputError, http.client.HTTPException, *UNREADABLE)
+#: Probes, one a second, that go unanswered before a connection is given up.
+PROBES: Final = 3
+#: Longest answer that is read, unless a request names another limit.
+ANSWER_BYTES_MAX: Final = 4 << 20
 
 
-def connection_to(
-    witness: Member, trust: ssl.SSLContext | None, timeout_seconds: float
-) -> http.client.HTTPConnection:
-    """Return a connection that opens with its first request. `trust`: from `Member.trust`."""
-    target = (witness.address, witness.http_port)
-    if trust is None:
-        return http.client.HTTPConnection(*target, timeout=timeout_seconds)
-    return http.client.HTTPSConnection(*target, timeout=timeout_seconds, context=trust)
+class WitnessConnection:
+    """A persistent HTTP connection that can wait longer for a busy witness than for a lost one.
 
+    Args:
+        trust: from `Member.trust`.
+        headers: sent with every request.
+        timeout_seconds: how long the witness's machine may be silent during a request.
+        busy_seconds: how much longer the answer may take while that machine answers TCP probes.
 
-def read_body(answer: http.client.HTTPResponse, bytes_max: int) -> bytes:
-    """Return the body of an answer. Raises HTTPException if it is cut off or too long."""
-    body = answer.read(bytes_max + 1)
-    if answer.length or len(body) > bytes_max:
-        raise http.client.HTTPException("the answer is incomplete or too long")
-    return body
+    Attributes:
+        names_format: the last answer with status 200 named a format; None: there was none yet.
+    """
+
+    def __init__(
+        self,
+        witness: Member,
+        trust: ssl.SSLContext | None,
+        headers: Mapping[str, str],
+        timeout_seconds: float,
+        busy_seconds: float = 0.0,
+    ) -> None:
+        target = (witness.address, witness.http_port)
+        self._http = (
+            http.client.HTTPConnection(*target, timeout=timeout_seconds)
+            if trust is None
+            else http.client.HTTPSConnection(*target, timeout=timeout_seconds, context=trust)
+        )
+        self._timeout_seconds = timeout_seconds
+        self._busy_seconds = busy_seconds
+        self._headers = headers
+        self.names_format: bool | None = None
+
+    def exchange(
+        self,
+        path: str,
+        headers: Mapping[str, str] | None = None,
+        body: bytes | None = None,
+        bytes_max: int = ANSWER_BYTES_MAX,
+    ) -> tuple[int, bytes]:
+        """Post a body, or get a path; return the status and body of the answer.
+
+        Raises:
+            OSError, http.client.HTTPException: there is no whole answer; `close` has to follow.
+        """
+        if self._http.sock is None:
+            self.connect()
+        self._set_probing(True)
+        method = "GET" if body is None else "POST"
+        self._http.request(method, path, body, {**self._headers, **(headers or {})})
+        with self._http.getresponse() as answer:
+            text = answer.read(bytes_max + 1)
+            if answer.length or len(text) > bytes_max:
+                raise http.client.HTTPException("the answer is incomplete or too long")
+        self._set_probing(False)
+        if answer.status == 200:
+            self.names_format = FORMAT_HEADER in answer.headers
+        return answer.status, text
+
+    def connect(self) -> None:
+        """Connect without sending a request. Raises OSError."""
+        self._http.connect()
+        if not self._busy_seconds:
+            return
+        try:
+            for option, value in (
+                (socket.TCP_USER_TIMEOUT, round(self._timeout_seconds * 1000)),
+                (socket.TCP_KEEPIDLE, max(1, round(self._timeout_seconds) - PROBES)),
+                (socket.TCP_KEEPINTVL, 1),
+            ):
+                self._http.sock.setsockopt(socket.IPPROTO_TCP, option, value)
+        except OSError:
+            return  # the kernel of a sandbox cannot tell a busy witness from a lost one
+        self._http.sock.settimeout(self._timeout_seconds + self._busy_seconds)
+
+    def _set_probing(self, is_on: bool) -> None:
+        """Probe only during a request: thousands of idle connections would load the witness."""
+        if self._busy_seconds and self._http.sock is not None:
+            self._http.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, is_on)
+
+    def close(self) -> None:
+        """Disconnect; the next request connects again."""
+        self._http.close()
 
 
 class WitnessClient:
@@ -47,17 +123,15 @@ class WitnessClient:
         self._headers = {"Authorization": f"Bearer {token}"}
         self._timeout_seconds = timeout_seconds
 
-    def request(self, method: str, path: str, bytes_max: int) -> tuple[int, bytes]:
-        """Return the status and the body of the answer."""
-        connection = connection_to(self._witness, self._trust, self._timeout_seconds)
-        with contextlib.closing(connection):
-            connection.request(method, path, headers=self._headers)
-            with connection.getresponse() as answer:
-                return answer.status, read_body(answer, bytes_max)
+    def request(self, path: str, bytes_max: int, body: bytes | None = None) -> tuple[int, bytes]:
+        """Post a body, or get a path; return the status and the body of the answer."""
+        peer = (self._witness, self._trust, self._headers, self._timeout_seconds)
+        with contextlib.closing(WitnessConnection(*peer)) as connection:
+            return connection.exchange(path, body=body, bytes_max=bytes_max)
 
     def get(self, path: str, bytes_max: int) -> bytes | None:
         """Return the body of the answer; None: the witness is of a release without this route."""
-        status, body = self.request("GET", path, bytes_max)
+        status, body = self.request(path, bytes_max)
         if status in (404, 405):  # the console has a route for other methods on any path
             return None
         if status != 200:

@@ -5,10 +5,9 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-import aiohttp
 import structlog
 
-from alerts.sender import make_session
+from detectors.witness.api.async_client import ask_witness
 from outrider.config.security import SecuritySection
 from outrider.config.witness import Member, WitnessSection
 from outrider.protocol.wire import SENT_HEADER
@@ -23,10 +22,7 @@ Report = Callable[[Sequence[Signal]], Awaitable[bool]]
 
 
 class SignalSender:
-    """Sends signals to all witnesses of a site.
-
-    Opens a session for each report, because there are few.
-    """
+    """Sends signals to all witnesses of a site."""
 
     def __init__(self, section: WitnessSection, security: SecuritySection) -> None:
         self._members = section.members
@@ -43,25 +39,15 @@ class SignalSender:
         return sum(received) > len(self._members) // 2
 
     async def _send_one(self, member: Member, signals: Sequence[Signal]) -> bool:
-        headers = {
-            "Authorization": f"Bearer {self._token}",
-            "Content-Type": "application/msgpack",
-            SENT_HEADER: f"{time.monotonic():.6f}",
-        }
-        timeout = aiohttp.ClientTimeout(total=ANSWER_SECONDS)
-        session = make_session(member.tls_ca)
+        headers = {"Content-Type": "application/msgpack", SENT_HEADER: f"{time.monotonic():.6f}"}
+        body = encode_batch(list(signals))
         try:
-            url = f"{member.url}/v1/signals"
-            data = encode_batch(list(signals))
-            async with session.post(
-                url, data=data, headers=headers, timeout=timeout, allow_redirects=False
-            ) as answer:
-                if answer.status == 200:
-                    return True
-                log.warning("witness_refuses", witness=member.name, status=answer.status)
-        except (TimeoutError, aiohttp.ClientError, OSError) as error:
+            status, _ = await ask_witness(
+                member, "/v1/signals", self._token, ANSWER_SECONDS, body=body, headers=headers
+            )
+        except OSError as error:
             log.warning("witness_unreachable", witness=member.name, error=str(error))
-        finally:
-            await session.close()
-            await asyncio.sleep(0)  # aiohttp releases a failed TLS connection one turn later
-        return False
+            return False
+        if status != 200:
+            log.warning("witness_refuses", witness=member.name, status=status)
+        return status == 200

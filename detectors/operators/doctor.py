@@ -20,8 +20,6 @@ import stat
 import subprocess
 import sys
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -31,7 +29,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from detectors.ledger.views import StatusView, read_view
-from detectors.witness.api.client import Client, open_directly, refusal_reason
+from detectors.witness.api.client import Client, RefusedError, is_listening, stated_reason
 from outrider import timeout_order
 from outrider.cli.plurals import counted
 from outrider.config.agent import AgentSection
@@ -75,6 +73,7 @@ from outrider.system.service_start import bind_error, write_error
 from outrider.system.site_commands import scontrol
 from outrider.system.tls import Validity, accepts_host, server_context, validity_of
 from outrider.units import size_text, utc_text
+from outrider.witness_client import WitnessConnection
 
 #: Webhook type that only a target can carry out, except for jobs that `outrider run` started.
 RESTART: Final = "job.restart.requested"
@@ -515,24 +514,20 @@ def _port_failure(check: str, address: str, port: int, error: OSError, key: str)
 
 def _is_listening(member: Member) -> bool:
     """Return whether a witness answers at a member's address, and not another program."""
-    request = urllib.request.Request(f"{member.url}/healthz")  # noqa: S310 - the scheme is ours
     try:
-        open_directly(request, HANDSHAKE_SECONDS, member.trust()).close()
-    except urllib.error.HTTPError as error:
-        error.close()
+        return is_listening(member, HANDSHAKE_SECONDS)
+    except InputError:
         return False
-    except OSError, http.client.HTTPException, InputError:
-        return False
-    return True
 
 
 def _as_agent(member: Member, path: str, token: str, node: str) -> bytes:
-    """Return a witness's answer to a request with an agent's token."""
-    request = urllib.request.Request(  # noqa: S310 - the scheme is ours
-        member.url + path, headers={"Authorization": f"Bearer {token}", NODE_HEADER: node}
-    )
-    with open_directly(request, 3.0, member.trust(as_node=node != NO_NODE)) as response:
-        body: bytes = response.read()
+    """Return a witness's answer to a request with an agent's token. Raises RefusedError."""
+    headers = {"Authorization": f"Bearer {token}", NODE_HEADER: node}
+    trust = member.trust(as_node=node != NO_NODE)
+    with contextlib.closing(WitnessConnection(member, trust, headers, 3.0)) as connection:
+        status, body = connection.exchange(path)
+    if status != 200:
+        raise RefusedError(stated_reason(body) or "no reason given", status)
     return body
 
 
@@ -573,9 +568,8 @@ def try_heartbeat(member: Member, credential: AgentCredential, node: Node) -> Ch
                 outcome = ask()
                 if outcome is not None or (number >= 2 and time.monotonic() >= deadline):
                     break
-    except urllib.error.HTTPError as error:
-        error.close()
-        return CheckResult(check, "unknown", f"this witness confirms none: HTTP {error.code}")
+    except RefusedError as error:
+        return CheckResult(check, "unknown", f"this witness confirms none: HTTP {error.status}")
     except (OSError, http.client.HTTPException, *UNREADABLE) as error:
         return CheckResult(check, "unknown", f"the witness could not be asked: {error}")
     if outcome == TRIAL_ACCEPTED:
@@ -596,26 +590,25 @@ def request_orders(
     try:
         _as_agent(member, f"/v1/orders?node={node}&after=0&wait=0", token, node)
         seconds = time.monotonic() - began
-    except urllib.error.HTTPError as error:
-        with error:
-            why = {
-                401: "does not accept this node's credential or the agents' token",
-                403: "does not accept this token for agents",
-            }.get(error.code, f"HTTP {error.code}, {refusal_reason(error)}")
+    except RefusedError as error:
+        why = {
+            401: "does not accept this node's credential or the agents' token",
+            403: "does not accept this token for agents",
+        }.get(error.status, f"HTTP {error.status}, {error}")
         fix = "use the witness's configuration file, and see its log"
-        if error.code in (401, 403):
+        if error.status in (401, 403):
             fix = credential_fix
         return CheckResult(check, "fail", f"{member.url} answers, but {why}", fix)
     except InputError as error:
         return CheckResult(check, "fail", str(error), RENEW)
     except (OSError, http.client.HTTPException) as error:
-        reason = getattr(error, "reason", None) or error or type(error).__name__
+        reason = str(error) or type(error).__name__
         text = f"{member.url} cannot be reached, or is another program: {reason}"
         fix = (
             f"start it on {member.address} (`systemctl start outrider-witness@{member.name}`, or"
             f" `outrider up`), and let TCP through to its port {member.http_port}"
         )
-        if isinstance(reason, socket.gaierror):
+        if isinstance(error, socket.gaierror):
             fix = (
                 f"make the name {member.address} resolve here, or correct this witness's `address`"
             )

@@ -7,20 +7,18 @@ that serves until SIGTERM or SIGINT.
 
 import asyncio
 import contextlib
-import http.client
 import os
 import signal
 import socket
 import sys
 import time
-import urllib.request
 from importlib.metadata import entry_points
 from pathlib import Path
 
 import click
 
 from detectors.ledger.protocol import LedgerReplacedError
-from detectors.witness.api.client import open_directly
+from detectors.witness.api.client import is_listening
 from detectors.witness.logs import set_up_logs
 from outrider.cli.shell import collect_rarely, visible_output
 from outrider.config.fleet import FleetSection
@@ -216,20 +214,14 @@ class ServiceChildren:
 
     async def _report_ready(self, member: Member) -> None:
         """Print a line once a witness answers."""
-        request = urllib.request.Request(f"{member.url}/healthz")  # noqa: S310 - the scheme is ours
-        while True:
-            with contextlib.suppress(OSError, http.client.HTTPException):
-                await asyncio.to_thread(
-                    lambda: open_directly(request, ANSWER_SECONDS, member.trust()).close()
-                )
-                click.echo(
-                    f"witness {member.name} at {member.url},"
-                    f" heartbeats at {member.address}:{member.heartbeat_port}/udp"
-                )
-                if member is self._members[0]:
-                    click.secho(f"console: {console_address(self._config)}", bold=True)
-                return
+        while not await asyncio.to_thread(is_listening, member, ANSWER_SECONDS):
             await asyncio.sleep(POLL_SECONDS)
+        click.echo(
+            f"witness {member.name} at {member.url},"
+            f" heartbeats at {member.address}:{member.heartbeat_port}/udp"
+        )
+        if member is self._members[0]:
+            click.secho(f"console: {console_address(self._config)}", bold=True)
 
     async def _keep_running(self, name: str) -> int:
         """Start a child again whenever it ends, after longer and longer waits.

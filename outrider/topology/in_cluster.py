@@ -36,6 +36,7 @@ from outrider.system.atomic_files import replace_file
 from outrider.topology.discovered import to_toml
 from outrider.topology.node_watch import NodeWatch
 from outrider.topology.sources import kubernetes
+from outrider.user_text import read_text
 from outrider.witness_client import WitnessClient
 
 #: How long the API is tried at the start, and the pause between two attempts, seconds.
@@ -98,7 +99,7 @@ def enroll(config: Config, token_file: Path) -> None:
 
 def _request_credential(member: Member, token: str) -> NodeCredential:
     client = WitnessClient(member, member.trust(), token, 3 * pod_api.ANSWER_SECONDS)
-    status, text = client.request("POST", "/v1/enroll", _ANSWER_BYTES_MAX)
+    status, text = client.request("/v1/enroll", _ANSWER_BYTES_MAX, body=b"")
     body = json.loads(text)
     if status in (401, 403):
         raise InputError(f"{member.name} refuses to enroll this node: {body['error']}")
@@ -114,10 +115,7 @@ def write_configuration(base: Path, out: Path, nodes: JsonObject) -> bool:
         InputError: the base cannot be read or has a `[fleet]` of its own, or there is no node
             at first. Later an autoscaler may remove the last one.
     """
-    try:
-        text = base.read_text(encoding="utf-8")
-    except OSError as error:
-        raise InputError(f"cannot be read: {error.strerror}", file=str(base)) from None
+    text = read_text(base)
     if any(line.startswith(("[fleet", "[[fleet")) for line in text.splitlines()):
         raise InputError("is read from Kubernetes: take it out", file=str(base), key="fleet")
     fleet = kubernetes.read(nodes, "the Kubernetes API").to_fleet()

@@ -11,14 +11,16 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from collectors.agent.base.metrics import MetricsExposition, metric_family
-from collectors.agent.uplink.transport import _Connection
 from outrider.config.witness import Member
+from outrider.witness_client import WitnessConnection
 
 OK = b"HTTP/1.1 200 OK\r\n"
 
 
 @contextlib.contextmanager
-def answered(answer: bytes, seconds: float, busy_seconds: float = 0.0) -> Iterator[_Connection]:
+def answered(
+    answer: bytes, seconds: float, busy_seconds: float = 0.0
+) -> Iterator[WitnessConnection]:
     """Yield a connection to a server that gives this answer to each request."""
     with socket.create_server(("127.0.0.1", 0)) as server:
 
@@ -33,7 +35,9 @@ def answered(answer: bytes, seconds: float, busy_seconds: float = 0.0) -> Iterat
 
         threading.Thread(target=serve, daemon=True).start()
         member = Member(name="w1", http_port=server.getsockname()[1], heartbeat_port=1)
-        with contextlib.closing(_Connection(member, None, {}, seconds, busy_seconds)) as connection:
+        with contextlib.closing(
+            WitnessConnection(member, None, {}, seconds, busy_seconds)
+        ) as connection:
             yield connection
         server.shutdown(socket.SHUT_RDWR)
 

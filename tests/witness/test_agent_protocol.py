@@ -17,6 +17,7 @@ from outrider.protocol.credentials import NodeKeys, issue_credential
 from outrider.protocol.wire import Order, decode_acknowledgement, decode_orders
 from outrider.signals import Signal, encode_batch
 from outrider.system.clock import SystemClock
+from outrider.witness_client import WitnessConnection
 
 KEY = b"k" * 32
 TOKEN = issue_credential(KEY, "n1", 1000).token
@@ -96,7 +97,7 @@ async def status(reader: asyncio.StreamReader) -> int:
 
 async def test_the_agents_own_requests_do_not_reach_the_framework(site, ledger) -> None:
     await ledger.put_orders([OrderTo(to="n1", order=Order(number=0, id="p", order="probe"))])
-    agent = transport._Connection(site.member, None, transport.node_headers("n1", "b", TOKEN), 60)
+    agent = WitnessConnection(site.member, None, transport.node_headers("n1", "b", TOKEN), 60)
     batch = transport.batch_request([SpoolEntry(1, XID[1:])])
     try:
         code, answer = await asyncio.to_thread(agent.exchange, transport.SIGNALS_PATH, *batch)

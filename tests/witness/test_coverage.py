@@ -1,6 +1,5 @@
 """Coverage: from an agent's collectors and its heartbeats to what operators see."""
 
-import io
 import json
 from types import SimpleNamespace
 
@@ -384,14 +383,17 @@ def test_status_waits_for_a_witness_that_its_peers_still_take_for_up(monkeypatch
     )
     slept = []
 
-    def open_directly(request, *_):
-        if "host2" in request.full_url and sum(slept) < 8:
-            raise ConnectionRefusedError
-        return io.BytesIO(json.dumps(site).encode())
+    def connection(member, *_):
+        def connect():
+            if member.address == "host2" and sum(slept) < 8:
+                raise ConnectionRefusedError
+
+        answer = (200, json.dumps(site).encode())
+        return SimpleNamespace(connect=connect, exchange=lambda *_: answer, close=lambda: None)
 
     clock = SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append)
     monkeypatch.setattr(commands, "time", clock)
-    monkeypatch.setattr(api_client, "open_directly", open_directly)
+    monkeypatch.setattr(api_client, "WitnessConnection", connection)
     arguments = ["--wait", "5", "--json", f"--config={tmp_path}/site.toml"]
     done = CliRunner().invoke(
         commands.status, arguments, standalone_mode=False, catch_exceptions=False

@@ -5,7 +5,6 @@ invalid answers affects only these two threads.
 """
 
 import http.client
-import socket
 import threading
 import time
 from collections.abc import Callable
@@ -18,7 +17,6 @@ from outrider.config.witness import Member
 from outrider.protocol.wire import (
     BOOT_HEADER,
     FORMAT,
-    FORMAT_HEADER,
     NODE_HEADER,
     SENT_HEADER,
     UNREADABLE,
@@ -26,8 +24,8 @@ from outrider.protocol.wire import (
     decode_acknowledgement,
     decode_orders,
 )
-from outrider.system.tls import EventLog, ReloadingContext
-from outrider.witness_client import connection_to, read_body
+from outrider.system.tls import EventLog
+from outrider.witness_client import WitnessConnection
 
 #: Bounds of a batch, as in the contract.
 BATCH_SIGNALS_MAX = 500
@@ -37,14 +35,10 @@ REPLY_SECONDS = 5.0
 #: The witness has so much longer while its machine has the request and answers TCP's keep-alive
 #: probes. It is busy then, and a request that is sent again would add to its load.
 BUSY_SECONDS = 15.0
-#: Probes, one a second, that go unanswered before a connection is given up.
-PROBES = 3
 #: First and longest wait after a failure; short, because a witness restarts in about a second.
 RETRY_SECONDS = (0.1, 2.0)
 #: Time between two log lines about one witness.
 FAILURE_LOG_SECONDS = 60.0
-#: Longest answer that is read.
-ANSWER_BYTES_MAX = 4 << 20
 #: How long a sender without signals sleeps; a new signal and the agent's end wake it.
 IDLE_SECONDS = 5.0
 SIGNALS_PATH = "/v1/signals"
@@ -61,75 +55,6 @@ def batch_request(entries: list[SpoolEntry]) -> tuple[Headers, bytes]:
     """Return the further headers and the body of a request with these signals, to be sent now."""
     headers = {"Content-Type": "application/msgpack", SENT_HEADER: f"{time.monotonic():.6f}"}
     return headers, msgspec.msgpack.encode([msgspec.Raw(entry.body) for entry in entries])
-
-
-class _Connection:
-    """A persistent HTTP connection that waits longer for a busy witness than for a lost one.
-
-    Args:
-        headers: sent with every request.
-        timeout_seconds: how long the witness's machine may be silent during a request.
-        busy_seconds: how much longer the answer may take while that machine answers TCP probes.
-
-    Attributes:
-        names_format: the last answer with status 200 named a format; None: there was none yet.
-    """
-
-    def __init__(
-        self,
-        member: Member,
-        trust: ReloadingContext | None,
-        headers: Headers,
-        timeout_seconds: float,
-        busy_seconds: float = 0.0,
-    ) -> None:
-        self._http = connection_to(member, trust, timeout_seconds)
-        self._timeout_seconds = timeout_seconds
-        self._busy_seconds = busy_seconds
-        self._headers = headers
-        self.names_format: bool | None = None
-
-    def exchange(
-        self, path: str, headers: Headers | None = None, body: bytes | None = None
-    ) -> tuple[int, bytes]:
-        """Post a body, or get a path; return the status and body of the answer.
-
-        Raises:
-            OSError, http.client.HTTPException: there is no whole answer; `close` has to follow.
-        """
-        if self._http.sock is None:
-            self._connect()
-        self._set_probing(True)
-        method = "GET" if body is None else "POST"
-        self._http.request(method, path, body, self._headers | (headers or {}))
-        with self._http.getresponse() as answer:
-            text = read_body(answer, ANSWER_BYTES_MAX)
-        self._set_probing(False)
-        if answer.status == 200:
-            self.names_format = FORMAT_HEADER in answer.headers
-        return answer.status, text
-
-    def _connect(self) -> None:
-        self._http.connect()
-        try:
-            for option, value in (
-                (socket.TCP_USER_TIMEOUT, round(self._timeout_seconds * 1000)),
-                (socket.TCP_KEEPIDLE, max(1, round(self._timeout_seconds) - PROBES)),
-                (socket.TCP_KEEPINTVL, 1),
-            ):
-                self._http.sock.setsockopt(socket.IPPROTO_TCP, option, value)
-        except OSError:
-            return  # the kernel of a sandbox cannot tell a busy witness from a lost one
-        self._http.sock.settimeout(self._timeout_seconds + self._busy_seconds)
-
-    def _set_probing(self, is_on: bool) -> None:
-        """Probe only during a request: thousands of idle connections would load the witness."""
-        if self._http.sock is not None:
-            self._http.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, is_on)
-
-    def close(self) -> None:
-        """Disconnect; the next request connects again."""
-        self._http.close()
 
 
 def all_read_summaries(links: list[WitnessLink]) -> bool:
@@ -187,8 +112,8 @@ class WitnessLink:
         self._headers = node_headers(node, boot, token)
         self._stopping = threading.Event()
         peer = (member, self._trust, self._headers)
-        self._signals = _Connection(*peer, REPLY_SECONDS, BUSY_SECONDS)
-        orders = _Connection(*peer, wait_seconds + REPLY_SECONDS, BUSY_SECONDS)
+        self._signals = WitnessConnection(*peer, REPLY_SECONDS, BUSY_SECONDS)
+        orders = WitnessConnection(*peer, wait_seconds + REPLY_SECONDS, BUSY_SECONDS)
         self._threads = [
             threading.Thread(
                 target=self._repeat,
@@ -219,7 +144,9 @@ class WitnessLink:
         self._stopping.set()
         self._spool.interrupt()
 
-    def _repeat(self, exchange: Callable[[_Connection], None], connection: _Connection) -> None:
+    def _repeat(
+        self, exchange: Callable[[WitnessConnection], None], connection: WitnessConnection
+    ) -> None:
         delay = RETRY_SECONDS[0]
         while not self._stopping.is_set():
             try:
@@ -241,7 +168,7 @@ class WitnessLink:
             self._quiet_until = now + FAILURE_LOG_SECONDS
             self._log.warning("witness failed", witness=self.member.name, error=str(error)[:200])
 
-    def _send_batch(self, connection: _Connection) -> None:
+    def _send_batch(self, connection: WitnessConnection) -> None:
         entries = self._spool.next_batch(
             self.member.name,
             count_max=self._batch_max,
@@ -279,7 +206,7 @@ class WitnessLink:
         self._spool.acknowledge(self.member.name, batch[0].number)
         self._batch_max = BATCH_SIGNALS_MAX
 
-    def _poll_orders(self, connection: _Connection) -> None:
+    def _poll_orders(self, connection: WitnessConnection) -> None:
         started_at = time.monotonic()
         status, answer = connection.exchange(
             orders_path(self._node, self._last_order, self._wait_seconds)

@@ -1,11 +1,9 @@
 """Client of the witnesses' HTTP interface; the first witness that answers is enough."""
 
 import http.client
-import ssl
-import urllib.error
 import urllib.parse
-import urllib.request
 from collections.abc import Mapping
+from contextlib import closing
 from typing import Any
 
 import msgspec
@@ -13,12 +11,14 @@ import msgspec
 from outrider.cli.options import NO_SETTINGS
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config
-from outrider.config.witness import WitnessSection
+from outrider.config.witness import Member, WitnessSection
 from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import UNREADABLE
+from outrider.witness_client import WitnessConnection
 
 #: How long to wait for one witness before the next is asked, seconds.
 TIMEOUT_SECONDS = 3.0
+ANSWER_BYTES_MAX = 1 << 30
 #: Commands that each witness which gets them would carry out once more.
 _NOT_REPEATED = ("/v1/save", "/v1/restart", "/v1/move")
 
@@ -29,22 +29,6 @@ class RefusedError(OutriderError):
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
         self.status = status
-
-
-class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """Follows no redirect: the token would be sent there, too."""
-
-    def redirect_request(self, *_: Any) -> None:
-        return None
-
-
-def open_directly(
-    request: urllib.request.Request, seconds: float, trust: ssl.SSLContext | None
-) -> Any:
-    """Open a URL without redirects or proxies, which could read the token."""
-    https = urllib.request.HTTPSHandler(context=trust)
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), https, _NoRedirect)
-    return opener.open(request, timeout=seconds)
 
 
 class Client:
@@ -97,52 +81,59 @@ class Client:
             return self._security.operator_tokens()[0]
 
     def _request(self, path: str, body: bytes | None, token: str, only: str | None = None) -> Any:
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         failures = []
         refused = None  # the status with which another program, such as a proxy, has refused
         for member in self._members:
             if only not in (None, member.name):
                 continue
-            request = urllib.request.Request(  # noqa: S310 - the scheme is ours
-                member.url + path,
-                data=body,
-                headers={"Authorization": f"Bearer {token}", "Content-Type": "application/json"},
-            )
+            peer = (member, self._trust[member.name], headers, self._timeout_seconds)
+            is_sent = False
             try:
-                trust = self._trust[member.name]
-                with open_directly(request, self._timeout_seconds, trust) as answer:
-                    found = msgspec.json.decode(answer.read())
-                self._members = tuple(sorted(self._members, key=member.__ne__))
-                return found
-            except urllib.error.HTTPError as error:
-                with error:
-                    why = _stated_reason(error)
-                if why is not None and error.code < 500:
-                    raise RefusedError(f"{member.name} refuses: {why}", error.code) from None
-                refused = error.code if error.code < 500 else refused
-                why = why or f"from a program at {member.url} that is not a witness"
-                failures.append(f"{member.name}: HTTP {error.code}, {why}")
+                with closing(WitnessConnection(*peer)) as connection:
+                    connection.connect()
+                    is_sent = True
+                    status, text = connection.exchange(path, None, body, ANSWER_BYTES_MAX)
+                if 200 <= status < 300:
+                    found = msgspec.json.decode(text)
+                    self._members = tuple(sorted(self._members, key=member.__ne__))
+                    return found
             except (OSError, http.client.HTTPException, *UNREADABLE) as error:
-                reason = getattr(error, "reason", None) or error or type(error).__name__
-                # urllib wraps the errors from before the request was sent in a URLError.
-                if path in _NOT_REPEATED and not isinstance(error, urllib.error.URLError):
+                reason = str(error) or type(error).__name__
+                if path in _NOT_REPEATED and is_sent:
                     raise OutriderError(
                         f"{member.name} has got the command and has not answered ({reason});"
                         " `outrider incidents` shows whether it is carried out"
                     ) from None
                 failures.append(f"{member.name} ({member.url}): {reason}")
+                continue
+            why = stated_reason(text)
+            if why is not None and status < 500:
+                raise RefusedError(f"{member.name} refuses: {why}", status)
+            refused = status if status < 500 else refused
+            why = why or f"from a program at {member.url} that is not a witness"
+            failures.append(f"{member.name}: HTTP {status}, {why}")
         advice = "`outrider doctor` checks the services and the connections"
         text = f"no witness answers: {'; '.join(failures)}; {advice}"
         raise OutriderError(text) if refused is None else RefusedError(text, refused)
 
 
-def refusal_reason(error: urllib.error.HTTPError) -> str:
-    """Return why a witness did not carry out a request."""
-    return _stated_reason(error) or "no reason given"
-
-
-def _stated_reason(error: urllib.error.HTTPError) -> str | None:
+def stated_reason(answer: bytes) -> str | None:
     """Return the reason that every refusal of a witness contains; None: there is none."""
     try:
-        return str(msgspec.json.decode(error.read())["error"])
-    except (OSError, http.client.HTTPException, TypeError, KeyError, *UNREADABLE):
+        return str(msgspec.json.decode(answer)["error"])
+    except (TypeError, KeyError, *UNREADABLE):
         return None
+
+
+def is_listening(member: Member, timeout_seconds: float) -> bool:
+    """Return whether a witness answers at a member's address, and not another program.
+
+    Raises:
+        InputError: its file of authorities is unusable.
+    """
+    try:
+        with closing(WitnessConnection(member, member.trust(), {}, timeout_seconds)) as connection:
+            return connection.exchange("/healthz")[0] == 200
+    except OSError, http.client.HTTPException:
+        return False

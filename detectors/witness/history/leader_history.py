@@ -9,11 +9,11 @@ import math
 from typing import Final
 from urllib.parse import quote
 
-import aiohttp
 import msgspec
 
 from detectors.ledger.protocol import Ledger
 from detectors.ledger.views import CouncilView, JobStatus
+from detectors.witness.api.async_client import ask_witness
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.recorder import HistoryRecorder
 from outrider.config.security import SecuritySection
@@ -59,20 +59,17 @@ class LeaderHistory:
         self._ledger = ledger
         self._config = config
         self._witness = witness
-        self._session: aiohttp.ClientSession | None = None
         self._asking: asyncio.Task[None] | None = None
         self._asked_t = -math.inf
         self._answered_t = -math.inf
         self._goodputs: dict[str, Goodput] = {}
 
     async def close(self) -> None:
-        """Close the connection to the leader."""
+        """Stop asking the leader."""
         self._witness = None
         if self._asking is not None:
             self._asking.cancel()
             await asyncio.wait([self._asking])
-        if self._session is not None:
-            await self._session.close()
 
     def own_goodputs(self) -> dict[str, Goodput]:
         """Return the answer to other witnesses."""
@@ -149,19 +146,10 @@ class LeaderHistory:
         """Return the leader's answer. Raises OutriderError."""
         security = self._config.get(SecuritySection)
         tokens = security.viewer_tokens if security.viewer_token_file else security.operator_tokens
-        headers = {"Authorization": f"Bearer {tokens()[0]}"}
-        if self._session is None:
-            self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ANSWER_SECONDS))
         try:
-            async with self._session.get(
-                leader.url + path,
-                headers=headers,
-                ssl=leader.trust() or True,
-                allow_redirects=False,
-            ) as response:
-                if response.status != 200:
-                    raise OutriderError(f"the leader {leader.name} answers with {response.status}")
-                body = await response.read()
+            status, body = await ask_witness(leader, path, tokens()[0], ANSWER_SECONDS)
+            if status != 200:
+                raise OutriderError(f"the leader {leader.name} answers with {status}")
             return await asyncio.to_thread(lambda: msgspec.json.decode(body, type=form))
-        except (aiohttp.ClientError, OSError, *UNREADABLE):
+        except (OSError, *UNREADABLE):
             raise OutriderError(f"the leader {leader.name} does not answer") from None
