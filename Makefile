@@ -127,6 +127,7 @@ bench_hang_culprits := --hangs 18 --pauses 6
 bench_healthy_pauses := --jobs 100
 bench_inspect_speed := 200
 bench_killed_ranks := --kinds fsdp2 --times 1
+bench_kubernetes_clients := pod_api kube_api kubernetes-asyncio
 bench_plain_weeks := --weeks 30
 bench_sharded_copies := 384 30
 bench_spoiled_side_by_side := --sets 30
