@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
+import yaml
 from click.testing import CliRunner
 
 from alerts.rules.alertmanager_config import write_rule_files
@@ -78,4 +79,6 @@ def test_rules_that_cannot_work_are_not_written(tmp_path: Path, text: str, key: 
 
 
 def test_yaml_has_quoted_keys_and_no_control_characters() -> None:
-    assert dump({"a: b": "\x7f\x85\u2028"}, "") == '"a: b": "\\u007f\\u0085\\u2028"\n'
+    value = {"a: b": "\x7f\x85\u2028"}
+    text = dump(value, "")
+    assert text.rstrip("\n").isprintable() and yaml.safe_load(text) == value

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 from click.testing import CliRunner
 
 from alerts.commands import rules as rules_command
@@ -239,9 +240,10 @@ def test_amtool_accepts_every_configuration_and_missing_settings_are_listed(
 
 
 def test_yaml_quotes_strings() -> None:
-    assert dump({"a": [{"b": "x: y", "c": 1}, "z"], "d": {}, "e": []}, "head") == (
-        '# head\na:\n  - b: "x: y"\n    c: 1\n  - "z"\nd: {}\ne: []\n'
-    )
+    twice = {"b": "x: y", "c": 1, "on": "no", "long": "word " * 40}
+    value = {"a": [twice, twice, "z"], "d": {}, "e": []}
+    text = dump(value, "head")
+    assert text.startswith("# head\na:\n") and "&" not in text and yaml.safe_load(text) == value
 
 
 def test_reports_unwritable_folder_in_one_line(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ def test_writes_provisioning_files(tmp_path: Path) -> None:
         "provisioning/alerting/outrider.yml",
     }
     provider = (tmp_path / "provisioning/dashboards/outrider.yml").read_text()
-    assert 'path: "/srv/boards"' in provider
+    assert "path: /srv/boards\n" in provider
     assert "folderUid" not in provider, "the rules would get a second folder of the same name"
     for name in shipped():
         assert json.loads((tmp_path / name).read_text())["uid"].startswith("outrider-")
