@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from outrider.errors import InputError
+from outrider.user_text import decode
 
 
 def read_token(path: str) -> str:
@@ -21,12 +22,12 @@ def read_lines(path: str) -> tuple[str, ...]:
         InputError: the file cannot be read, is world-readable, or holds nothing.
     """
     try:
-        text = Path(path).read_text(encoding="utf-8")
+        text = decode(Path(path).read_bytes())
         mode = Path(path).stat().st_mode
     except OSError as error:
         raise InputError(f"cannot be read: {error.strerror}", file=path) from None
-    except UnicodeDecodeError:
-        raise InputError("is not UTF-8 text", file=path) from None
+    if "\ufffd" in text:  # `check_decoded` would show a part of the secret
+        raise InputError("is not UTF-8 text", file=path)
     if mode & 0o004:
         message = f"is world-readable (mode {mode & 0o777:03o}): chmod 600"
         raise InputError(message, file=path)

@@ -9,6 +9,8 @@ from datetime import datetime
 
 import pytest
 
+from alerts.secret_files import read_lines
+from detectors.inspect.history.accounting import Accounting
 from outrider.cli.shell import main
 from outrider.errors import InputError
 from outrider.host_names import HostNames
@@ -273,13 +275,14 @@ def test_every_form_of_a_history_gives_the_same_plan(run, form):
         (with_dates("%d %B"), "h:2: time: '01 March' is not a date"),
         (with_dates("%F %R XYZT"), "h:2: time: '2026-03-01 04:10 XYZT' is not a date"),
         (FAULTS.replace("n7,up", "n7,back"), "h:5: event: 'back' is not one of"),
+        (FAULTS.replace("fan", '"fan'), "h:5: is not CSV"),
         (FAULTS.replace("n7,up", ",up"), "h:5: node: is empty"),
         (
             FAULTS.replace("n7,down", "n1.a.org,down").replace("n7", "n1.b.org"),
             "h:2: node: 'n1' may be one of several",
         ),
     ],
-    ids=["order", "year", "zone", "event", "node", "domains"],
+    ids=["order", "year", "zone", "event", "quote", "node", "domains"],
 )
 def test_a_bad_cell_of_a_history_is_named(run, history, message):
     status, _, errors = run(PLAN, h=history)
@@ -375,3 +378,52 @@ def test_names_of_nodes_may_have_blanks_or_lines_between_them(init, nodes):
 def test_a_range_of_the_shell_gets_the_form_of_a_host_list(init):
     status, errors = init("tray-{01..03}")
     assert status == 2 and "gpu[01-03]" in errors and len(errors.splitlines()) == 1
+
+
+JOBS = """JobID|State|Start|End|NodeList|JobName
+1|FAILED|2026-03-01T04:10:00|2026-03-25T09:00:00|n1|a
+2|RUNNING|2026-03-02T04:10:00|Unknown|n2|b
+"""
+
+
+def accounting(text):
+    found = Accounting()
+    found.add(text, "f")
+    return found
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "sep=;\n" + JOBS.replace("|", ";"),
+        re.sub(r"[^|\n]+", r'"\g<0>"', JOBS).replace("|", ","),
+        re.sub(r"2026-03-(\d\d)T", r"\1/03/2026 ", JOBS),
+    ],
+    ids=["semicolons", "quotes", "dates"],
+)
+def test_jobs_that_a_spreadsheet_has_saved_are_the_same(text):
+    assert len(accounting(JOBS).runs) == 2 and accounting(text) == accounting(JOBS)
+
+
+def test_a_quote_in_a_jobs_name_hides_no_other_job():
+    assert accounting(JOBS.replace("|a", '|"a')).runs.keys() == accounting(JOBS).runs.keys()
+
+
+@pytest.mark.parametrize("end", ["\r\n", "  \n"])
+def test_a_scrape_is_recognized_whatever_ends_its_lines(run, end):
+    line = 'DCGM_FI_DEV_XID_ERRORS{{gpu="{}",Hostname="gpu01"}} {}' + end
+    assert nodes_with_faults(run, page=line.format(0, 48) + line.format(1, 0)) == ["gpu01"]
+
+
+def test_items_that_are_no_nodes_are_named(tmp_path):
+    items = [{"kind": kind, "metadata": {"name": kind}} for kind in ("Node", "Pod")]
+    (path := tmp_path / "nodes.json").write_text(json.dumps({"items": items}))
+    [note] = read_source("kubernetes", path).notes
+    assert "'Pod' are left out" in note
+
+
+@pytest.mark.parametrize("save", ["mark", "utf-16", "crlf"])
+def test_a_secret_has_nothing_of_its_files_encoding(tmp_path, save):
+    (path := tmp_path / "token").write_bytes(SAVED[save]("secret\n"))
+    path.chmod(0o600)
+    assert read_lines(str(path)) == ("secret",)

@@ -24,6 +24,7 @@ from outrider import __version__
 from outrider.cli.options import config_option
 from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import JsonObject
+from outrider.user_text import read_text
 
 #: Beginning of the version messages of dashboards that Outrider saved.
 MESSAGE: Final = "outrider dashboards"
@@ -149,12 +150,8 @@ def dashboards(
 def _token(path: str | None) -> str:
     if path is None:
         raise InputError("is required: the file with Grafana's token", key="--token-file")
-    try:
-        token = Path(path).read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "is not text"
-        raise InputError(f"cannot be read: {reason}", file=path, key="--token-file") from None
-    if not token or len(token.split()) != 1:
+    token = read_text(Path(path)).strip()
+    if not token.isascii() or len(token.split()) != 1:
         raise InputError("must hold one token and nothing else", file=path, key="--token-file")
     return token
 

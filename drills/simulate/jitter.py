@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from outrider.errors import InputError
-from outrider.user_text import TOO_DEEP
+from outrider.user_text import TOO_DEEP, read_text
 
 SCHEMA = "outrider.pause-scenario.v1"
 SHIPPED = ("pause_scenario", "pause_scenario_long")
@@ -82,8 +82,8 @@ def load_jitter(name: str) -> Jitter:
             (files("drills.simulate") / "data" / f"{name}.json").read_text(encoding="utf-8"), name
         )
     try:
-        text = Path(name).read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
+        text = read_text(Path(name))
+    except InputError as error:
         known = ", ".join(("J", "none", *SHIPPED))
         raise InputError(
             f"is not one of {known} and cannot be read as a file ({error})", key="--jitter"

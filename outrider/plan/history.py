@@ -156,7 +156,7 @@ def _read_table(text: str, file: str) -> list[Event]:
         times = _read_dates(rows, names.index("time"), file)
     events = []
     for row, t, node in zip(rows, times, _read_nodes(rows, names.index("node"), file), strict=True):
-        event = row.cells[names.index("event")]
+        event = row.cell(names.index("event"))
         if event.lower() not in EVENTS:
             reason = f"{event[:40]!r} is not one of {', '.join(EVENTS)}"
             raise InputError(reason, file=file, line=row.line, key="event")
@@ -172,27 +172,27 @@ def _is_header(cells: list[str]) -> bool:
 def _read_days(rows: list[Row], column: int, file: str) -> Iterator[float]:
     for row, day in zip(rows, read_numbers(rows, column, file), strict=True):
         if day is None or not math.isfinite(day * DAY_SECONDS):
-            reason = f"{row.cells[column][:40]!r} is not a number; dates go into a column `time`"
+            reason = f"{row.cell(column)[:40]!r} is not a number; dates go into a column `time`"
             raise InputError(reason, file=file, line=row.line, key="day")
         yield day * DAY_SECONDS
 
 
 def _read_dates(rows: list[Row], column: int, file: str) -> Iterator[float]:
-    day_first = is_day_first(row.cells[column] for row in rows)
+    day_first = is_day_first(row.cell(column) for row in rows)
     for row in rows:
         try:
-            yield read_date(row.cells[column], day_first)
+            yield read_date(row.cell(column), day_first)
         except ValueError as error:
-            reason = f"{row.cells[column][:40]!r} {error}"
+            reason = f"{row.cell(column)[:40]!r} {error}"
             raise InputError(reason, file=file, line=row.line, key="time") from None
 
 
 def _read_nodes(rows: list[Row], column: int, file: str) -> Iterator[str]:
     """Yield the node of each row under one name, whether or not the row has its domain."""
-    written = {row.cells[column].lower() for row in rows}
+    written = {row.cell(column).lower() for row in rows}
     hosts = HostNames(written - {label for label, domain in map(split_domain, written) if domain})
     for row in rows:
-        name = row.cells[column].lower()
+        name = row.cell(column).lower()
         if not name or (host := hosts.find(name)) is None:
             reason = f"{name[:60]!r} may be one of several hosts" if name else "is empty"
             raise InputError(reason, file=file, line=row.line, key="node")

@@ -9,6 +9,8 @@ from typing import Final
 
 from outrider.errors import InputError
 from outrider.parsers.text.hostlist import expand
+from outrider.parsers.text.tables import read_table
+from outrider.time_spans import is_day_first, read_date
 
 #: The name comes last: it may contain the delimiter.
 FIELDS: Final = "JobID,User,State,Start,End,NodeList,AllocTRES,JobName"
@@ -19,6 +21,8 @@ COMMAND_SECONDS: Final = 300.0
 CALL_SECONDS: Final = 7 * 86_400
 _NEEDED: Final = ("JobID", "State", "Start", "End", "NodeList")
 _GPUS: Final = re.compile(r"gres/gpu(:[^=,]+)?=(\d{1,9})")
+#: A job, a task of an array, or a component of a heterogeneous job.
+_JOB_ID: Final = re.compile(r"\d+(?:[_+].+)?")
 _NO_TIME: Final = ("Unknown", "None", "")
 
 
@@ -57,15 +61,19 @@ class Accounting:
         Raises:
             InputError: it is not such a table, or lacks a column.
         """
-        header, *rows = text.lstrip().split("\n")
-        columns = header.strip().upper().replace("JOBIDRAW", "JOBID").split("|")
-        if missing := [name for name in _NEEDED if name.upper() not in columns]:
+        table = read_table(text, lambda cells: "JOBID" in _columns(cells), source)
+        columns = _columns(table[0].cells) if table else []
+        missing = [name for name in _NEEDED if name.upper() not in columns]
+        if table is None or missing:
             why = f"lacks the column {missing[0]}: save `{' '.join(COMMAND)} --format {FIELDS}`"
             raise InputError(why, file=source)
+        rows = list(table[1])
+        dates = (row.cell(columns.index(name)) for row in rows for name in ("START", "END"))
+        day_first = is_day_first(dates)
         bad = []
-        for number, line in enumerate(rows, 2):
+        for number, cells in rows:
             try:
-                run = _run(_cells(columns, line)) if line.strip() else None
+                run = _run(_by_column(columns, cells), day_first)
             except ValueError, OverflowError, OSError:
                 bad.append(number)
                 continue
@@ -75,17 +83,22 @@ class Accounting:
             self.unread.append(f"{len(bad)} of the rows of {source}, first line {bad[0]}")
 
 
-def _cells(columns: list[str], line: str) -> dict[str, str]:
-    cells = line.split("|")
+def _columns(header: list[str]) -> list[str]:
+    return [name.upper().replace("JOBIDRAW", "JOBID") for name in header]
+
+
+def _by_column(columns: list[str], cells: list[str]) -> dict[str, str]:
     if "JOBNAME" in columns and (extra := len(cells) - len(columns)) > 0:
         at = columns.index("JOBNAME")
         cells[at : at + extra + 1] = ["|".join(cells[at : at + extra + 1])]
     return dict(zip(columns, cells, strict=True))
 
 
-def _run(row: dict[str, str]) -> JobRun | None:
+def _run(row: dict[str, str], day_first: bool | None) -> JobRun | None:
     if "." in row["JOBID"] or row["START"] in _NO_TIME or row["NODELIST"] == "None assigned":
         return None
+    if not _JOB_ID.fullmatch(row["JOBID"]):
+        raise ValueError(row["JOBID"])
     expand(row["NODELIST"])
     counts = _GPUS.findall(row.get("ALLOCTRES", ""))
     total = next((int(count) for kind, count in counts if not kind), None)
@@ -94,17 +107,18 @@ def _run(row: dict[str, str]) -> JobRun | None:
         name=row.get("JOBNAME", ""),
         user=row.get("USER", ""),
         state=row["STATE"].partition(" ")[0],
-        start=_time(row["START"]),
-        end=None if row["END"] in _NO_TIME else _time(row["END"]),
+        start=_time(row["START"], day_first),
+        end=None if row["END"] in _NO_TIME else _time(row["END"], day_first),
         nodelist=row["NODELIST"],
         gpus=total or sum(int(count) for _, count in counts) or None,
     )
 
 
-def _time(text: str) -> float:
+def _time(text: str, day_first: bool | None) -> float:
     """Read a Unix time, or a date in this machine's zone."""
-    date = datetime.fromtimestamp(int(text)) if text.isdecimal() else datetime.fromisoformat(text)
-    return date.timestamp()
+    if text.isdecimal():
+        return datetime.fromtimestamp(int(text)).timestamp()
+    return read_date(text, day_first)
 
 
 def ask_sacct(start: float, end: float) -> Accounting:

@@ -77,7 +77,7 @@ _JOB_OUTPUT_PATTERN: Final = re.compile(
 _RECORDS: Final = re.compile(r'\A\s*\{\s*"dmesg": *\[|^_TRANSPORT=kernel$', re.MULTILINE)
 _METRICS: Final = re.compile(
     r"^# (?:t=[\d.e+]+|HELP \w+ |TYPE \w+ (?:gauge|counter|histogram|summary|untyped))"
-    r"|^[a-zA-Z_:][\w:]*(?:\{[^\n]*\})? -?[\d.eE+]+(?: \d+)?$",
+    r"|^[a-zA-Z_:][\w:]*(?:\{[^\n]*\})? -?[\d.eE+]+(?: \d+)?[ \t\r]*$",
     re.MULTILINE,
 )
 _DUMP: Final = re.compile(

@@ -26,10 +26,14 @@ _AMBIGUOUS: Final = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}")
 
 
 class Row(NamedTuple):
-    """A row of a table: the number of its last line, and a cell for each column at least."""
+    """A row of a table: the number of its last line, and its cells."""
 
     line: int
     cells: list[str]
+
+    def cell(self, column: int) -> str:
+        """Return a cell; empty if the row ends before it."""
+        return self.cells[column] if column < len(self.cells) else ""
 
 
 @lru_cache(maxsize=8)
@@ -60,19 +64,21 @@ def read_table(
         except InputError:
             continue
         if is_header(header.cells):
-            rows = _rows((line for _, line in lines), delimiter, number, file, len(header.cells))
+            rows = _rows((line for _, line in lines), delimiter, number, file)
             return header, (row for row in rows if row.cells != header.cells)
     return None
 
 
-def _rows(
-    lines: Iterator[str], delimiter: str, lines_above: int, file: str, width: int = 0
-) -> Iterator[Row]:
-    reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
+def _rows(lines: Iterator[str], delimiter: str, lines_above: int, file: str) -> Iterator[Row]:
+    # Slurm's tools separate by bars and quote nothing: a job's name may begin with a quote.
+    quoting = csv.QUOTE_NONE if delimiter == "|" else csv.QUOTE_MINIMAL
+    reader = csv.reader(
+        lines, delimiter=delimiter, quoting=quoting, skipinitialspace=True, strict=True
+    )
     try:
         for row in reader:
-            if any(cells := [cell.strip() for cell in row]):
-                yield Row(lines_above + reader.line_num, cells + [""] * (width - len(cells)))
+            if any(cells := [cell.strip().strip('"') for cell in row]):
+                yield Row(lines_above + reader.line_num, cells)
     except csv.Error as error:
         line = lines_above + reader.line_num
         raise InputError(f"is not CSV: {error}", file=file, line=line) from None
@@ -97,17 +103,17 @@ def read_numbers(
     numbers: list[float | None] = []
     marks = set()
     ambiguous = []
-    for at, row in enumerate(rows):
-        cell = row.cells[column]
+    cells = [row.cell(column) for row in rows]
+    for at, cell in enumerate(cells):
         with_point, with_comma = _number(cell, "."), _number(cell, ",")
         numbers.append(with_comma if with_point is None else with_point)
         if (with_point is None) != (with_comma is None):
             marks.add("," if with_point is None else ".")
         elif found := _AMBIGUOUS.fullmatch(cell):
             ambiguous.append((at, found[1]))
-    has_hundreds = any(len(row.cells[column]) == 3 and row.cells[column].isdigit() for row in rows)
+    has_hundreds = any(len(cell) == 3 and cell.isdigit() for cell in cells)
     for at, own_mark in ambiguous:
-        cell = rows[at].cells[column]
+        cell = cells[at]
         if len(marks) == 1:
             [mark] = marks
         elif are_counts:

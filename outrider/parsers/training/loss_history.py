@@ -7,6 +7,7 @@ Lightning export them, `results.csv` of Ultralytics, and TensorBoard's event fil
 import json
 import re
 from collections.abc import Collection, Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 from outrider.errors import InputError
@@ -78,15 +79,19 @@ def is_history(head: bytes) -> bool:
     text = head.decode("utf-8", "replace").lstrip()
     if _JSON_START.match(text):
         return _LOG_HISTORY.search(text) is not None
-    try:
-        header, rows = _table(text if len(head) < _HEAD_BYTES else text.rpartition("\n")[0], "")
-    except InputError:
+    text = text if len(head) < _HEAD_BYTES else text.rpartition("\n")[0]
+    if (table := read_table(text, _is_header, "")) is None:
         return False
+    header = table[0]
     step, _ = _read_header(header.cells)
     # A log that prints such a table has other lines below it, and stays a log.
     is_plain = header.line == 1 and _plain(header.cells[step]) not in ("iter", "epoch", "epochs")
+    try:
+        rows = _without_units(list(islice(table[1], 2 if is_plain else None)))
+    except InputError:
+        return is_plain
     checked = rows[:1] if is_plain else rows
-    return (is_plain or bool(rows)) and all(is_number(row.cells[step]) for row in checked)
+    return (is_plain or bool(rows)) and all(is_number(row.cell(step)) for row in checked)
 
 
 def is_finished(content: bytes) -> bool:
@@ -95,14 +100,8 @@ def is_finished(content: bytes) -> bool:
     return b'"train_runtime"' in content or (len(steps) == 2 and steps[0] == steps[1])
 
 
-def _table(text: str, file: str) -> tuple[Row, list[Row]]:
-    """Return the header and the rows of metrics. Raises InputError."""
-    table = read_table(text, _is_header, file)
-    if table is None:
-        raise InputError("has no training loss, or several without a total", file=file)
-    header, rows = table[0], list(table[1])
-    has_units = len(rows) > 1 and not any(map(is_number, rows[0].cells))
-    return header, rows[has_units:]
+def _without_units(rows: list[Row]) -> list[Row]:
+    return rows[1:] if len(rows) > 1 and not any(map(is_number, rows[0].cells)) else rows
 
 
 def _is_header(cells: list[str]) -> bool:
@@ -150,7 +149,10 @@ def _from_state(text: str, file: str) -> Iterator[Point]:
 
 
 def _from_table(text: str, file: str) -> dict[str, list[Point]]:
-    (_, header), rows = _table(text, file)
+    if (table := read_table(text, _is_header, file)) is None:
+        return {}
+    header = table[0].cells
+    rows = _without_units(list(table[1]))
     step, columns = _read_header(header)
     name_at = header.index("run") if "run" in header else None
     parts = _loss_parts(header)
@@ -160,7 +162,7 @@ def _from_table(text: str, file: str) -> dict[str, list[Point]]:
         titles = [names[own.loss], *_titles_of(run, header)]
         moves = is_among_moving_targets(header[own.loss], titles)
         name = "loss" if parts else names[own.loss]
-        filled = [row for row in rows if row.cells[own.loss].lower() not in _NO_VALUE]
+        filled = [row for row in rows if row.cell(own.loss).lower() not in _NO_VALUE]
         is_whole = "epoch" not in header[step].lower() and not _has_padded_steps(filled, step, own)
         summands = (
             _points(filled, step, own._replace(loss=at), file, are_steps_whole=is_whole)
@@ -169,13 +171,13 @@ def _from_table(text: str, file: str) -> dict[str, list[Point]]:
         for row, *points in zip(filled, *summands, strict=True):
             loss = sum(point.loss for point in points)
             point = points[0]._replace(loss=loss, name=name, has_moving_target=moves)
-            runs.setdefault(run if name_at is None else row.cells[name_at], []).append(point)
+            runs.setdefault(run if name_at is None else row.cell(name_at), []).append(point)
     return runs
 
 
 def _has_padded_steps(rows: list[Row], step: int, own: _Columns) -> bool:
     """Return whether steps are written as the losses are, with three decimals: `7.000`, `2.514`."""
-    return all(row.cells[step][-4:] == f"{row.cells[own.loss][-4:-3]}000" for row in rows)
+    return all(row.cell(step)[-4:] == f"{row.cell(own.loss)[-4:-3]}000" for row in rows)
 
 
 def _titles_of(run: str, header: list[str]) -> list[str]:
@@ -269,8 +271,8 @@ def _points(
     metrics = ([None] * len(rows) if at is None else read_numbers(rows, at, file) for at in own)
     for row, step, loss, norm, rate in zip(rows, steps, *metrics, strict=True):
         if step is None or not 0 <= step < 2**53:
-            raise InputError(f"{row.cells[step_at][:40]!r} is not a step", file=file, line=row.line)
+            raise InputError(f"{row.cell(step_at)[:40]!r} is not a step", file=file, line=row.line)
         if loss is None:
-            reason = f"{row.cells[own.loss][:40]!r} is not a loss"
+            reason = f"{row.cell(own.loss)[:40]!r} is not a loss"
             raise InputError(reason, file=file, line=row.line)
         yield Point(int(step), loss, norm, rate, row.line)

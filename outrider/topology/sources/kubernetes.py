@@ -58,6 +58,7 @@ def _node(item: Any, location: str, file: str, site: DiscoveredSite) -> None:
 
     item = table(item, "")
     if item.get("kind", "Node") != "Node":
+        site.notes.append(f"{file}: items of the kind {str(item['kind'])[:60]!r} are left out")
         return
     meta = table(item.get("metadata"), "metadata")
     name = meta.get("name")
