@@ -65,13 +65,13 @@ def read_date(text: str, day_first: bool | None) -> float:
         day_first: from `is_day_first`, for all dates of the same source.
 
     Raises:
-        ValueError: it is no whole date, or has two readings. The message continues the text.
+        ValueError: it is no whole date, or has two readings.
     """
     with suppress(ValueError, OverflowError, OSError):
         return datetime.fromisoformat(text).timestamp()
     found = _DAY_AND_MONTH.search(text)
     if found and day_first is None and int(found[1]) != int(found[3]):
-        raise ValueError("may begin with the day or with the month: write it as 2026-03-01")
+        raise ValueError(f"{text[:40]!r} may begin with the day or the month: write 2026-03-01")
     text = _BEFORE_OFFSET.sub("", text)
     with (
         suppress(ValueError, ArithmeticError, OSError, dateutil.parser.UnknownTimezoneWarning),
@@ -84,4 +84,4 @@ def read_date(text: str, day_first: bool | None) -> float:
         )
         if first == second:
             return first.timestamp()
-    raise ValueError("is not a date such as 2026-03-01 or 2026-03-01 02:30+01:00")
+    raise ValueError(f"{text[:40]!r} is not a date such as 2026-03-01 02:30+01:00")

@@ -405,6 +405,11 @@ def test_jobs_that_a_spreadsheet_has_saved_are_the_same(text):
     assert len(accounting(JOBS).runs) == 2 and accounting(text) == accounting(JOBS)
 
 
+def test_jobs_with_dates_of_two_readings_are_reported_as_unread():
+    [note] = accounting(re.sub(r"2026-03-\d\dT", "02/03/2026 ", JOBS)).unread
+    assert note.startswith("2 of the rows of f, first line 2 ('02/03/2026 04:10:00' may begin")
+
+
 def test_a_quote_in_a_jobs_name_hides_no_other_job():
     assert accounting(JOBS.replace("|a", '|"a')).runs.keys() == accounting(JOBS).runs.keys()
 
@@ -412,7 +417,8 @@ def test_a_quote_in_a_jobs_name_hides_no_other_job():
 @pytest.mark.parametrize("end", ["\r\n", "  \n"])
 def test_a_scrape_is_recognized_whatever_ends_its_lines(run, end):
     line = 'DCGM_FI_DEV_XID_ERRORS{{gpu="{}",Hostname="gpu01"}} {}' + end
-    assert nodes_with_faults(run, page=line.format(0, 48) + line.format(1, 0)) == ["gpu01"]
+    page = line.format(0, 48) + line.format(1, 0) + end * 3
+    assert nodes_with_faults(run, page=page) == ["gpu01"]
 
 
 def test_items_that_are_no_nodes_are_named(tmp_path):

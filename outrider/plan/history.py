@@ -183,8 +183,7 @@ def _read_dates(rows: list[Row], column: int, file: str) -> Iterator[float]:
         try:
             yield read_date(row.cell(column), day_first)
         except ValueError as error:
-            reason = f"{row.cell(column)[:40]!r} {error}"
-            raise InputError(reason, file=file, line=row.line, key="time") from None
+            raise InputError(str(error), file=file, line=row.line, key="time") from None
 
 
 def _read_nodes(rows: list[Row], column: int, file: str) -> Iterator[str]:

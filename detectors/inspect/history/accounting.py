@@ -74,13 +74,13 @@ class Accounting:
         for number, cells in rows:
             try:
                 run = _run(_by_column(columns, cells), day_first)
-            except ValueError, OverflowError, OSError:
-                bad.append(number)
+            except (ValueError, OverflowError, OSError) as error:
+                bad.append(f"line {number} ({str(error)[:150]})")
                 continue
             if run is not None:
                 self.runs[run.job, run.start] = run
         if bad:
-            self.unread.append(f"{len(bad)} of the rows of {source}, first line {bad[0]}")
+            self.unread.append(f"{len(bad)} of the rows of {source}, first {bad[0]}")
 
 
 def _columns(header: list[str]) -> list[str]:
@@ -91,6 +91,8 @@ def _by_column(columns: list[str], cells: list[str]) -> dict[str, str]:
     if "JOBNAME" in columns and (extra := len(cells) - len(columns)) > 0:
         at = columns.index("JOBNAME")
         cells[at : at + extra + 1] = ["|".join(cells[at : at + extra + 1])]
+    if len(cells) != len(columns):
+        raise ValueError(f"it has {len(cells)} of {len(columns)} columns")
     return dict(zip(columns, cells, strict=True))
 
 
@@ -98,7 +100,7 @@ def _run(row: dict[str, str], day_first: bool | None) -> JobRun | None:
     if "." in row["JOBID"] or row["START"] in _NO_TIME or row["NODELIST"] == "None assigned":
         return None
     if not _JOB_ID.fullmatch(row["JOBID"]):
-        raise ValueError(row["JOBID"])
+        raise ValueError(f"{row['JOBID']!r} is not the ID of a job")
     expand(row["NODELIST"])
     counts = _GPUS.findall(row.get("ALLOCTRES", ""))
     total = next((int(count) for kind, count in counts if not kind), None)

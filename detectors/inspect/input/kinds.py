@@ -171,7 +171,8 @@ def guess_kind(source: Source) -> str | None:
         return "dump"
     lines = text.count("\n") + 1
     metrics = len(_METRICS.findall(text))
-    if metrics * 2 > lines or (metrics == lines - 1 and '="' in text) or _is_scrape_of_hosts(text):
+    is_all_metrics = metrics in (lines - 1, text.strip().count("\n") + 1) and '="' in text
+    if metrics * 2 > lines or is_all_metrics or _is_scrape_of_hosts(text):
         return "metrics"
     filled = [line for line in text.split("\n") if line.strip()]
     others = [line for line in filled if not _is_kernel_line(line)]

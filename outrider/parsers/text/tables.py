@@ -71,7 +71,7 @@ def read_table(
 
 def _rows(lines: Iterator[str], delimiter: str, lines_above: int, file: str) -> Iterator[Row]:
     # Slurm's tools separate by bars and quote nothing: a job's name may begin with a quote.
-    quoting = csv.QUOTE_NONE if delimiter == "|" else csv.QUOTE_MINIMAL
+    quoting: Final = csv.QUOTE_NONE if delimiter == "|" else csv.QUOTE_MINIMAL
     reader = csv.reader(
         lines, delimiter=delimiter, quoting=quoting, skipinitialspace=True, strict=True
     )
