@@ -1,7 +1,7 @@
 """Blocking requests to one witness, for commands and for processes that must load no aiohttp.
 
 No proxy is used and no redirect is followed, because they would get the token. An event loop uses
-`detectors.witness.api.async_client`.
+`detectors.witness.async_client`.
 """
 
 import contextlib

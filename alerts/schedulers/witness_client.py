@@ -7,7 +7,7 @@ from typing import Final
 
 import structlog
 
-from detectors.witness.api.async_client import ask_witness
+from detectors.witness.async_client import ask_witness
 from outrider.config.security import SecuritySection
 from outrider.config.witness import Member, WitnessSection
 from outrider.protocol.wire import SENT_HEADER

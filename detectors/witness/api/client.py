@@ -93,9 +93,9 @@ class Client:
                 with closing(WitnessConnection(*peer)) as connection:
                     connection.connect()
                     is_sent = True
-                    status, text = connection.exchange(path, None, body, ANSWER_BYTES_MAX)
+                    status, answer = connection.exchange(path, None, body, ANSWER_BYTES_MAX)
                 if 200 <= status < 300:
-                    found = msgspec.json.decode(text)
+                    found = msgspec.json.decode(answer)
                     self._members = tuple(sorted(self._members, key=member.__ne__))
                     return found
             except (OSError, http.client.HTTPException, *UNREADABLE) as error:
@@ -107,7 +107,7 @@ class Client:
                     ) from None
                 failures.append(f"{member.name} ({member.url}): {reason}")
                 continue
-            why = stated_reason(text)
+            why = stated_reason(answer)
             if why is not None and status < 500:
                 raise RefusedError(f"{member.name} refuses: {why}", status)
             refused = status if status < 500 else refused

@@ -13,7 +13,7 @@ import msgspec
 
 from detectors.ledger.protocol import Ledger
 from detectors.ledger.views import CouncilView, JobStatus
-from detectors.witness.api.async_client import ask_witness
+from detectors.witness.async_client import ask_witness
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.recorder import HistoryRecorder
 from outrider.config.security import SecuritySection
