@@ -187,7 +187,9 @@ def test_shows_the_jobs_that_were_hit_and_those_that_it_cannot_explain(tmp_path:
     unexplained = [(job["job"], job["was_unseen"]) for job in summary["unexplained"]]
     assert unexplained == [("2", False), ("5", True)]
     assert "Not judged: 1 job on nodes without series." in summary["notes"]
-    assert summary["unread"] == [f"1 of the rows of {tmp_path / 'jobs'}, first line 11"]
+    assert summary["unread"] == [
+        f"1 of the rows of {tmp_path / 'jobs'}, first line 11 (it has 2 of 8 columns)"
+    ]
 
 
 def test_runs_sacct_or_says_why_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
