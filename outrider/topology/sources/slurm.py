@@ -14,8 +14,8 @@ lazy import yaml
 
 from outrider.errors import InputError
 from outrider.parsers.text.hostlist import expand
+from outrider.system.nesting import TOO_DEEP
 from outrider.topology.discovered import DiscoveredSite
-from outrider.user_text import TOO_DEEP
 
 #: Most pairs of (switch or block, member) in one file; the largest sites have some 10,000 switches
 #: and 100,000 nodes.
