@@ -25,7 +25,7 @@ from outrider.system.nesting import (
     load_json,
 )
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, unknown_keys
-from outrider.user_text import read_text
+from outrider.user_text import check_decoded, read_text
 
 #: The context has no key `job`, so it is unknown whether a job runs. `null` means that none runs.
 UNKNOWN: Final = "unknown"
@@ -302,6 +302,7 @@ def load_context(path: Path | None, note: Note = quiet) -> Context:
         raise InputError(f"is not JSON: {error}", file=str(path)) from None
     if not isinstance(raw, dict):
         raise InputError("must be a JSON object", file=str(path))
+    check_decoded(raw, str(path))
     context = make_context(raw, str(path))
     strange = UnknownKeys(str(path), note)
     for key, near in unknown_keys(raw, _SHAPE):

@@ -19,7 +19,7 @@ from outrider.system.nesting import (
     decode_within_limit,
 )
 from outrider.unknown_keys import hint
-from outrider.user_text import read_text
+from outrider.user_text import check_decoded, read_text
 
 #: Position of a value: names of keys, and indexes in a list of tables.
 KeyPath = tuple[str | int, ...]
@@ -60,6 +60,7 @@ def read_toml(path: Path) -> tuple[JsonObject, str]:
         raise InputError(TOO_DEEP, file=str(path)) from None
     except ValueError:
         raise InputError("has a huge number", file=str(path)) from None
+    check_decoded(table, str(path))
     return table, text
 
 

@@ -77,7 +77,7 @@ _JOB_OUTPUT_PATTERN: Final = re.compile(
 _RECORDS: Final = re.compile(r'\A\s*\{\s*"dmesg": *\[|^_TRANSPORT=kernel$', re.MULTILINE)
 _METRICS: Final = re.compile(
     r"^# (?:t=[\d.e+]+|HELP \w+ |TYPE \w+ (?:gauge|counter|histogram|summary|untyped))"
-    r"|^[a-zA-Z_:][\w:]*(?:\{[^\n]*\})? -?[\d.eE+]+(?: \d+)?$",
+    r"|^[a-zA-Z_:][\w:]*(?:\{[^\n]*\})? -?[\d.eE+]+(?: \d+)?[ \t\r]*$",
     re.MULTILINE,
 )
 _DUMP: Final = re.compile(
@@ -96,7 +96,7 @@ _SECTIONS: Final = re.compile(
 #: An answer of Prometheus's HTTP API, also with sorted keys. Loki's has the same frame, around
 #: streams of lines.
 _ANSWER: Final = re.compile(
-    rb'(?:\xef\xbb\xbf)?\s*\{(?:\s*"status": *"(?:success|error)",[^{]{0,200}?)?\s*'
+    rb'\s*\{(?:\s*"status": *"(?:success|error)",[^{]{0,200}?)?\s*'
     rb'(?:"data": *\{\s*"result(?:Type)?":(?!\s*(?:"streams"|\[\s*\{\s*"stream"))|"errorType":)'
 )
 _TRACE: Final = re.compile(r'^\s*\{"kind": ?"fleet"|"t": ?[\d.]+.{0,40}"kind": ?"\w+"')
@@ -171,7 +171,8 @@ def guess_kind(source: Source) -> str | None:
         return "dump"
     lines = text.count("\n") + 1
     metrics = len(_METRICS.findall(text))
-    if metrics * 2 > lines or (metrics == lines - 1 and '="' in text) or _is_scrape_of_hosts(text):
+    is_all_metrics = metrics in (lines - 1, text.strip().count("\n") + 1) and '="' in text
+    if metrics * 2 > lines or is_all_metrics or _is_scrape_of_hosts(text):
         return "metrics"
     filled = [line for line in text.split("\n") if line.strip()]
     others = [line for line in filled if not _is_kernel_line(line)]
