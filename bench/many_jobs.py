@@ -14,7 +14,6 @@ from typing import Final
 
 from detectors.witness.logs import set_up_logs
 from drills.harness.settings import node_settings
-from outrider.config.site_format import FORMAT
 from outrider.signals import Signal
 from testbed.stepped_witness import SteppedClock, SteppedWitness
 
@@ -26,7 +25,7 @@ async def measure(folder: Path, jobs: int) -> None:
     """Start the jobs, let them run, fail a GPU under one, end many, and print the figures."""
     clock = SteppedClock()
     fleet = "".join(node_settings(f"n{node}", gpus=GPUS) for node in range(-(-jobs // GPUS)))
-    site = f'[site]\nformat = {FORMAT}\nmode = "act"\n'
+    site = '[site]\nmode = "act"\n'
     witness = SteppedWitness(folder, site + fleet, clock, 50_000)
     async with witness.leading():
         began = time.process_time()

@@ -44,9 +44,10 @@ class SiteHealth(msgspec.Struct, frozen=True):
 
 def unreached_problem(severity: str) -> HealthProblem:
     """Return the finding that the site file sends one severity to nobody."""
+    example = ", such as those of broken nodes" if severity == "warning" else ""
     return HealthProblem(
         HealthCheck.PAGER,
         "degraded",
-        f"alerts of severity {severity} reach nobody",
-        f'list "{severity}" in the severities of an [[alerts.receivers]] or [[alerts.notify]]',
+        f"alerts of severity {severity} reach nobody{example}",
+        'set severities = ["warning", "critical"] in an [[alerts.receivers]] or [[alerts.notify]]',
     )

@@ -15,7 +15,7 @@ from detectors.replay.runner import Replay
 from detectors.replay.trace import TraceSignal, read_header, read_signals
 from outrider.catalogue import Culprit, Repair, Response
 from outrider.catalogue.codes import CodeBook
-from outrider.config.policy import Format2Policy, Policy
+from outrider.config.policy import Policy
 from outrider.errors import InputError
 from outrider.fleet import Fleet
 from outrider.incidents import Action, Evidence, IncidentChange
@@ -40,9 +40,7 @@ def _analyze_one(source: Source, context: Context) -> list[Finding]:
     if head is None:
         raise InputError("is empty", file=source.name)
     fleet = known_fleet(read_header(head[1], source.name, head[0], source.note), context)
-    limits = context.reading_limits
-    is_later_format = isinstance(limits, Policy) and limits.format > 2
-    policy = (Policy if is_later_format else Format2Policy)(mode="act").with_limits(limits)
+    policy = Policy(mode="act").with_limits(context.reading_limits)
     run = Replay(fleet, policy, CodeBook(context.overrides))
     lines = _EvidenceLines(source.file)
     newest: dict[str, IncidentChange] = {}

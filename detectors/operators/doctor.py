@@ -280,7 +280,7 @@ def check_paging(checked: CheckedNode) -> Iterator[CheckResult]:
     policy = site_policy(checked.config)
     mode = policy.mode
     if mode == "observe" and not policy.notify:
-        fix = f"set [site] notify = true and format = {policy.format}"
+        fix = "set [site] notify = true"
         yield CheckResult("pages", "warn", "mode observe sends no incident", fix)
         return
     alerts = checked.config.get(AlertsConfig)

@@ -33,7 +33,6 @@ from outrider.config.security import (
     write_secret,
 )
 from outrider.config.site import Config, read_config
-from outrider.config.site_format import FORMAT
 from outrider.config.witness import HEARTBEAT_PORT, HTTP_PORT, Member, WitnessSection
 from outrider.errors import InputError, MissingExtraError, OutriderError
 from outrider.own_packages import module_command
@@ -385,7 +384,6 @@ def _starter(state: Path, mode: str, ports: list[tuple[int, int]]) -> str:
     )
     return f"""# Written by `outrider up` for this machine alone. `outrider doctor` checks changes.
 [site]
-format = {FORMAT}
 name = "local"
 # "observe": faults are recorded; "advise": actions need an approval; "act": Outrider acts by itself
 mode = "{mode}"

@@ -24,7 +24,7 @@ from outrider.catalogue.codes import CodeBook
 from outrider.catalogue.faults import response_name
 from outrider.cli.options import config_option
 from outrider.cli.warnings import warn
-from outrider.config.policy import Format2Policy, Policy
+from outrider.config.policy import Policy
 from outrider.errors import InputError
 from outrider.fleet import Fleet
 from outrider.incidents import (
@@ -372,9 +372,9 @@ def _read_fleet(header: bytes, file: str, line: int, policy: Policy) -> Fleet:
 
 
 def load_site(config: Path | None) -> tuple[Policy, CodeBook]:
-    """Return the policy and error codes of a configuration; without one, format 2 in `act`."""
+    """Return the policy and error codes of a configuration; without one, the defaults in `act`."""
     if config is None:
-        return Format2Policy(mode="act"), CodeBook()
+        return Policy(mode="act"), CodeBook()
     from outrider.config.catalogue import CatalogueSection
     from outrider.config.site import read_config, site_policy
 

@@ -293,7 +293,7 @@ class Witness:
             self.follower = FleetFollower(config.path, engine.cluster, self._set_fleet)
         self._policy = policy
         self._services = ServiceFacts()
-        self._unreached = config.get(AlertsConfig).unreached_severities(policy.format)
+        self._unreached = config.get(AlertsConfig).unreached_severities()
         self._reports: dict[str, ServiceReport] = {}
         self._direct_path = DirectPath(config.get(AlertsConfig), counts_notify=bool(policy.notify))
         self._reporter = ServiceReporter(

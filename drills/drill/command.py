@@ -55,7 +55,6 @@ from drills.harness.training.scheduler import SchedulerEvent
 from drills.harness.training.site import JOB, NODES, WORLD, Site
 from drills.job.control import holding
 from drills.job.options import DEVICES, READS, JobOptions
-from outrider.config.site_format import FORMAT
 from outrider.errors import InputError, OutriderError
 
 NAMES = tuple(SHORT_NAMES)
@@ -553,7 +552,6 @@ def _site(settings: DrillSettings, name: str) -> Site:
         HUNG_AFTER_SECONDS,
         nodes,
         settings.world,
-        format=FORMAT,
     )
     site.prepare()
     return site

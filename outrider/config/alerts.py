@@ -201,13 +201,13 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         )
         return next(owners, "")
 
-    def default_severities(self, site_format: int) -> tuple[str, ...]:
+    def default_severities(self) -> tuple[str, ...]:
         """Return the severities that go to the first receiver if no receiver matches an alert."""
-        if site_format < 2 or all("warning" in first.severities for first in self.receivers[:1]):
+        if all("warning" in first.severities for first in self.receivers[:1]):
             return ("critical", "warning")
         return ("critical",)
 
-    def unreached_severities(self, site_format: int) -> list[str]:
+    def unreached_severities(self) -> list[str]:
         """Return the severities with which an alert about a node reaches nobody.
 
         Nothing is known of a site whose routes are not in this file.
@@ -218,15 +218,15 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         others = (self.targets, self.commands, self.extensions)
         if any("incident.confirmed" in target.types for group in others for target in group):
             return []
-        return [name for name in ("critical", "warning") if not self._reaches(name, site_format)]
+        return [name for name in ("critical", "warning") if not self._reaches(name)]
 
-    def _reaches(self, severity: str, site_format: int) -> bool:
+    def _reaches(self, severity: str) -> bool:
         matching = tuple(
             receiver
             for receiver in self.receivers
             if severity in receiver.severities and not receiver.owners
         )
-        if not matching and severity in self.default_severities(site_format):
+        if not matching and severity in self.default_severities():
             matching = self.receivers[:1]
         return any(receiver.has_address for receiver in matching) or any(
             not target.why_unwanted(severity, "")

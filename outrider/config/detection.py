@@ -107,7 +107,7 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     #: `decisions/0009-how-faults-are-confirmed.md`.
     hard_limit_seconds: float = 35.0
     #: Seconds after which a node is replaced as hung (`node.hung`) if its kernel answers probes but
-    #: its processes and its job make no progress. From format 3, it warns at `hard_limit_seconds`.
+    #: its processes and its job make no progress. It warns at `hard_limit_seconds`.
     hung_after_seconds: float = 60.0
     #: Minimum time before that, in median steps of the node's job. It prevents false restarts
     #: of jobs with slow steps.
@@ -126,11 +126,10 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     #: keys.
     init_seconds: float = 1800.0
     #: The same for the phase `compile`. If it is longer than their own limit, it also applies to
-    #: the first five steps of each attempt, and to the start of a job that reports no phases. In
-    #: format 1, it replaces only a default limit.
+    #: the first five steps of each attempt, and to the start of a job that reports no phases.
     compile_seconds: float = 3600.0
-    #: The same for the phase `train`. From format 3, the default is shortened or extended by what
-    #: the ranks do. Any other value holds as it is.
+    #: The same for the phase `train`. Unless it is set, it is shorter if a rank is stopped, and
+    #: longer while the ranks work (`hangs.md`). A value that is set holds as it is, also 600.
     train_seconds: float = 600.0
     #: The same for the phase `data`.
     data_seconds: float = 600.0

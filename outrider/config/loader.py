@@ -5,7 +5,7 @@ import re
 import tomllib
 import typing
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -61,16 +61,13 @@ def read_toml(path: Path) -> tuple[JsonObject, str]:
 
 
 def load_sections(
-    path: Path | None,
-    sections: dict[str, type[msgspec.Struct]],
-    complete: Callable[[JsonObject], JsonObject] = dict,
+    path: Path | None, sections: dict[str, type[msgspec.Struct]]
 ) -> dict[str, msgspec.Struct]:
     """Read a TOML file into one struct for each section.
 
     Args:
         path: TOML file, or None for the defaults.
         sections: table name -> struct type. Other tables are errors.
-        complete: returns the file's content with the keys that it implies.
 
     Returns:
         Section name -> struct. A section that is not in the file has its defaults.
@@ -80,8 +77,14 @@ def load_sections(
         ConfigError: the file has errors; the exception lists all of them.
     """
     table, text = read_toml(path) if path else ({}, "")
-    table = complete(table)
-    loader = _Loader(str(path), text)
+    return build_sections(table, sections, str(path), text)
+
+
+def build_sections(
+    table: JsonObject, sections: dict[str, type[msgspec.Struct]], file: str, text: str
+) -> dict[str, msgspec.Struct]:
+    """Convert the content of a file as `load_sections` does; `file` and `text` are for errors."""
+    loader = _Loader(file, text)
     for name in table.keys() - sections.keys():
         loader.report_unknown((name,), sections)
     loaded = {

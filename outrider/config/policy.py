@@ -6,13 +6,12 @@ The defaults are safe: no job or node is touched until the mode is `act`.
 import math
 from collections.abc import Collection
 from fnmatch import fnmatchcase
-from typing import Literal
+from typing import Literal, Self
 
 import msgspec
 
 from outrider.catalogue.faults import FAULTS, ResponseName
 from outrider.config.detection import DetectionSection, ReadingLimits, check_positive
-from outrider.config.site_format import FORMAT
 from outrider.errors import InputError
 from outrider.signals import JobOwner
 
@@ -53,7 +52,7 @@ class ScopeRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     #: notified earlier, after `hang_steps` usual steps. A node that sends no heartbeats is also
     #: replaced after this time, if the time is shorter than `hard_limit_seconds` and every job on
     #: the node has reached its own `hang_seconds`. Rate limits and circuit breakers can still block
-    #: the restart. From format 2, the first five steps of an attempt have at least
+    #: the restart. The first five steps of an attempt have at least
     #: `compile_seconds`. More than 0.
     hang_seconds: float | None = None
     #: Jobs only: `hung_after_seconds` of this job.
@@ -162,9 +161,8 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     rack_actions_per_hour: int = 6
     #: The same for the nodes connected to one switch. 0: no limit.
     switch_actions_per_hour: int = 12
-    #: Whether to refuse to drain a node that still works while no spare is free. From site
-    #: format 3, it is false unless it is set.
-    drain_needs_spare: bool = True
+    #: Whether to refuse to drain a node that still works while no spare is free.
+    drain_needs_spare: bool = False
     #: Whether a node becomes a spare when it is released, in place of the spare that took its slot.
     refill_spares: bool = False
     #: A node that was drained or quarantined this many times within `lemon_days` is no longer used
@@ -271,11 +269,6 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
                 if getattr(rule, key) is not None:
                     raise ValueError(f'groups."{name}".{key}: only jobs have it')
 
-    @property
-    def format(self) -> int:
-        """The format of the site file whose meaning it has."""
-        return FORMAT
-
     def unused_patterns(self, nodes: Collection[str]) -> list[str]:
         """Return a warning for each pattern of a group that matches none of these nodes."""
         return [
@@ -296,7 +289,7 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
         own = self.jobs[job].verdict_by_replay if job in self.jobs else None
         return self.verdict_by_replay if own is None else own
 
-    def combined(self, site_mode: Mode, detection: DetectionSection) -> PolicySection:
+    def combined(self, site_mode: Mode, detection: DetectionSection) -> Self:
         """Return this policy with the site's mode, if it has none, and the keys of `[detection]`.
 
         Raises:
@@ -312,29 +305,21 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
             changed[name] = there
         return msgspec.structs.replace(self, mode=self.mode or site_mode, **changed)
 
-    def with_limits(self, limits: ReadingLimits) -> PolicySection:
+    def with_limits(self, limits: ReadingLimits) -> Self:
         """Return this policy with other limits for readings and metrics, and the same time-outs."""
         changed = {name: getattr(limits, name) for name in ReadingLimits.__struct_fields__}
         return msgspec.structs.replace(self, **changed)
 
 
-class Format1Policy(PolicySection, frozen=True, kw_only=True):
-    """The policy of a site file of format 1; `site_format` lists the differences."""
+class Policy(PolicySection, frozen=True, kw_only=True):
+    """What the detector's core reads: `[policy]`, with the keys of `[detection]` and `[site]`."""
 
-    @property
-    def format(self) -> int:
-        """Always 1."""
-        return 1
+    #: The keys that the site file has, whatever their values are.
+    written_keys: frozenset[str] = frozenset()
 
-
-class Format2Policy(PolicySection, frozen=True, kw_only=True):
-    """The policy of a site file of format 2."""
-
-    @property
-    def format(self) -> int:
-        """Always 2."""
-        return 2
+    def is_set(self, key: str) -> bool:
+        """Return whether the site has chosen the value of a key, which may equal its default."""
+        return key in self.written_keys or getattr(self, key) != getattr(_DEFAULTS, key)
 
 
-#: The name that the detector's core uses.
-Policy = PolicySection
+_DEFAULTS = PolicySection()

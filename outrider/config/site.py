@@ -3,20 +3,22 @@
 import importlib
 import pkgutil
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
 import outrider.config
 from outrider.config.agent import AgentSection
 from outrider.config.detection import DetectionSection
-from outrider.config.loader import load_sections
+from outrider.config.loader import build_sections, read_toml
 from outrider.config.paths import resolve_paths
-from outrider.config.policy import Format1Policy, Format2Policy, Policy, PolicySection
-from outrider.config.site_format import FORMAT, with_implied_format
+from outrider.config.policy import Policy, PolicySection
 from outrider.formats import refusal
 from outrider.signals import JobOwner
 from outrider.timeout_order import SiteTimeouts
+
+#: The newest number that a release has written as `[site] format`.
+FORMAT: Final = 3
 
 
 class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -31,8 +33,8 @@ class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     #: Prometheus's rules also leave out the alerts that `[[alerts.notify]]` sends. `config init`
     #: sets it.
     notify: bool = False
-    #: Format of this file, which fixes its meaning: `outrider config check` lists what a newer one
-    #: changes. A file that names none has 2 if it sets `notify` or `selected_jobs`.
+    #: Format of this file. It selects no behaviour, and can be left out. A number above 3 is
+    #: refused, because a later release has written the file.
     format: int = 1
 
     def __post_init__(self) -> None:
@@ -41,11 +43,21 @@ class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class Config:
-    """All sections of a configuration file."""
+    """All sections of a configuration file.
 
-    def __init__(self, sections: dict[str, msgspec.Struct], path: Path | None) -> None:
+    Attributes:
+        policy_keys: the keys that the file has in `[policy]` and `[detection]`.
+    """
+
+    def __init__(
+        self,
+        sections: dict[str, msgspec.Struct],
+        path: Path | None,
+        policy_keys: frozenset[str] = frozenset(),
+    ) -> None:
         self.sections = sections
         self.path = path
+        self.policy_keys = policy_keys
 
     def get[S: msgspec.Struct](self, kind: type[S]) -> S:
         """Return the section of type `kind`."""
@@ -62,11 +74,8 @@ def site_policy(config: Config) -> Policy:
         InputError: a key has different values in `[detection]` and `[policy]`.
     """
     site = config.get(SiteSection)
-    policy = config.get(PolicySection).combined(site.mode, config.get(DetectionSection))
-    if site.format < FORMAT:
-        policy = (Format1Policy if site.format < 2 else Format2Policy)(
-            **msgspec.structs.asdict(policy)
-        )
+    section = config.get(PolicySection).combined(site.mode, config.get(DetectionSection))
+    policy = Policy(**msgspec.structs.asdict(section), written_keys=config.policy_keys)
     return (
         msgspec.structs.replace(policy, notify=True)
         if site.notify and policy.notify is None
@@ -114,8 +123,11 @@ def read_config(path: str | Path | None) -> Config:
         ConfigError: the file has errors; the exception lists all of them.
     """
     file = Path(path) if path is not None else None
-    sections = load_sections(file, section_types(), with_implied_format)
+    table, text = read_toml(file) if file else ({}, "")
+    sections = build_sections(table, section_types(), str(file), text)
     if file is not None:
         folder = file.absolute().parent
         sections = {name: resolve_paths(section, folder) for name, section in sections.items()}
-    return Config(sections, file)
+    return Config(
+        sections, file, frozenset({*table.get("policy", ()), *table.get("detection", ())})
+    )

@@ -16,7 +16,6 @@ from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.loader import KeyPath, key_name, line_of, read_toml
 from outrider.config.site import SiteSection, read_config, site_policy
-from outrider.config.site_format import CHANGES
 from outrider.config.witness import WitnessSection
 from outrider.errors import InputError
 from outrider.settings.first_file import init, warn_of_missing_addresses
@@ -51,15 +50,13 @@ config.add_command(init)
 def check(config: Path | None) -> int:
     """Read the configuration file as every service does, and report all errors in it.
 
-    It lists what a newer `[site] format` would change. `outrider doctor` also checks the resources
-    that the settings refer to: files, ports, addresses, schedulers.
+    It warns of a severity that reaches nobody. `outrider doctor` also checks the resources that the
+    settings refer to: files, ports, addresses, schedulers.
     """
     path = require_config(config)
     loaded = read_config(path)
     policy = site_policy(loaded)
     site = loaded.get(SiteSection)
-    if site.format < 1:  # releases up to 0.4.0 ran such a file
-        warn(f"site.format: there is no format {site.format}, so it is read as 1: write that")
     fleet = loaded.get(FleetSection)
     names = [node.node for node in fleet.nodes]
     if lists := [name for name in names if re.search(r"\[\d[\d,-]*\]|[,，]", name)]:
@@ -69,24 +66,12 @@ def check(config: Path | None) -> int:
         warn(warning)
     warn_of_missing_addresses([node.node for node in fleet.nodes if not node.address])
     alerts = loaded.get(AlertsConfig)
-    for problem in map(unreached_problem, alerts.unreached_severities(site.format)):
+    for problem in map(unreached_problem, alerts.unreached_severities()):
         warn(f"{problem.text}: {problem.fix}")
     nodes = counted(len(fleet.nodes), "node")
     witnesses = counted(len(loaded.get(WitnessSection).members), "witness", "witnesses")
     click.echo(f"{path}: valid; {site.name}, {nodes}, {witnesses}, {site.mode}")
-    _list_newer_formats(max(site.format, 1), alerts)
     return 0
-
-
-def _list_newer_formats(present: int, alerts: AlertsConfig) -> None:
-    heading = f"It has format {present}. With"
-    for number, changes in CHANGES.items():
-        if number > present:
-            click.echo(f"{heading} `[site] format = {number}`:", err=True)
-            heading = "In addition, with"
-            unreached = map(unreached_problem, alerts.unreached_severities(number))
-            for change in (*changes, *(problem.text for problem in unreached)):
-                click.echo(f"  - {change}", err=True)
 
 
 @config.command()

@@ -22,7 +22,6 @@ from outrider.cli.options import DEFAULT_CONFIG
 from outrider.cli.plurals import counted
 from outrider.config.security import write_secret
 from outrider.config.site import read_config
-from outrider.config.site_format import FORMAT
 from outrider.config.witness import HEARTBEAT_PORT, HTTP_PORT
 from outrider.errors import InputError
 from outrider.fleet import Fleet
@@ -199,7 +198,6 @@ def configuration(answers: Answers) -> str:
         "# The settings that every site needs. All others: docs/reference/configuration.md, and",
         "# `outrider config show --all`. Check changes with `outrider config check`.",
         "[site]",
-        f"format = {FORMAT}",
         f"name = {_text(answers.name)}",
         "# observe: record faults; advise: act after an approval; act: restart jobs, within limits",
         f"mode = {_text(answers.mode)}",

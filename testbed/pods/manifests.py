@@ -51,7 +51,7 @@ def chart_values(site: PodSite) -> JsonObject:
         restarts=False,
     )
     return {
-        "site": {"name": "campaign", "mode": "act", "format": 2},
+        "site": {"name": "campaign", "mode": "act"},
         "images": {"agent": image_name("agent"), "witness": image_name("witness")},
         "witness": {"nodeSelector": {GPU_LABEL: "false"}},
         "agent": {"mounts": [str(site.snapshots())]},

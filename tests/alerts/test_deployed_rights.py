@@ -116,8 +116,6 @@ async def test_kubernetes_role_grants_exactly_the_rights_needed(
             needed |= await use_all_operations(kind, "", str(token))
     owners_of_pods = {("apps", "replicasets", "get")}  # without it, they count as workloads
     assert granted_by("deploy/kubernetes/rbac.yaml") == needed | owners_of_pods
-    missing = needed - granted_by("tests/releases/rbac-0.3.0.yaml")
-    assert {resource for _, resource, _ in missing} == {"events"}, "an earlier role must still do"
 
 
 @pytest.mark.parametrize("kind", ["Job", "JobSet", "TrainJob"])

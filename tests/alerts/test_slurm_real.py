@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.real, pytest.mark.slow]
 #: One behaviour, on one version of Slurm and through one of its interfaces.
 one_setup = pytest.mark.sampled(count=1)
 SHIPPED = "deploy/slurm/train.sbatch"
-RELEASED = "tests/releases/train-0.3.0.sbatch"
+RELEASED = "tests/alerts/data/train-0.3.0.sbatch"
 
 
 def script_text(ranks: Path, out: Path, job: str = "j1", file: str = SHIPPED) -> str:

@@ -22,7 +22,7 @@ from collectors.runtime.types import (
 from detectors.core.witness.engine import Engine
 from drills.harness.emulated_node import FakeGpus, build_library
 from outrider.config.collectors import CollectorsSection
-from outrider.config.policy import Format2Policy, Policy
+from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
 from outrider.signals import Signal
 
@@ -241,16 +241,15 @@ def test_not_supported_without_library_and_expected_gpus(tmp_path: Path) -> None
     assert isinstance(absent, NotSupported) and "none.so" in absent.reason
 
 
-@pytest.mark.parametrize(("policy", "response"), [(Format2Policy, "drain"), (Policy, "page")])
-def test_an_agent_without_the_library_does_not_drain_its_node(tmp_path, policy, response):
+def test_an_agent_without_the_library_does_not_drain_its_node(tmp_path):
     section = CollectorsSection(nvml_library=str(tmp_path / "none.so"))
     context = CollectorContext(
         node="n1", boot="b", state_dir=str(tmp_path), section=section, gpus=8
     )
     [signal] = Nvml(context, CallTracker()).read(1.0).signals
-    engine = Engine(Fleet(nodes=(Node(node="n1", gpus=8),)), policy(), "w", ("w",))
+    engine = Engine(Fleet(nodes=(Node(node="n1", gpus=8),)), Policy(), "w", ("w",))
     [vote] = engine.observe(signal, 1.0)
-    assert (vote.fault, vote.response) == ("gpu.missing", response)
+    assert (vote.fault, vote.response) == ("gpu.missing", "page")
 
 
 def judged(bench: Bench, readings: int, engine: Engine | None = None) -> set[tuple]:

@@ -1,13 +1,14 @@
-"""A site file's format, and the severities that it sends to nobody."""
+"""Site files of all formats have one meaning, and a severity that reaches nobody is named."""
+
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from alerts.rules.alertmanager_config import configuration
-from outrider.config.alerts import AlertsConfig
-from outrider.config.site_format import CHANGES
+from outrider.config.site import read_config, site_policy
 from outrider.settings.command import config
 
+RELEASED_SITES = sorted(Path(__file__).with_name("released_sites").iterdir())
 ONCALL = '[[alerts.receivers]]\nname = "a"\nseverities = ["critical"]\nemail = "a@example.org"\n'
 TEAM = '[[alerts.receivers]]\nname = "b"\nemail = "b@example.org"\n'
 CHAT = '[[alerts.notify]]\nname = "c"\nurl_file = "url"\n'
@@ -21,26 +22,27 @@ def checked(folder, text):
     return result.stderr
 
 
-@pytest.mark.parametrize(
-    ("text", "is_first"),
-    [
-        ("", True),
-        ("[site]\nformat = 2", False),
-        ("[site]\nnotify = false", False),
-        ("[policy]\nnotify = true", False),
-        ("[site]\nformat = 1\nnotify = true", True),
-    ],
-)
-def test_check_lists_what_a_newer_format_would_change(tmp_path, text, is_first):
-    said = checked(tmp_path, text)
-    assert {change in said for change in CHANGES[2]} == {is_first}
-    assert ("In addition, with `[site] format = 3`" in said) == is_first
+def policy_of(folder, text):
+    (folder / "site.toml").write_text(text)
+    return site_policy(read_config(folder / "site.toml"))
 
 
-@pytest.mark.parametrize("number", [0, -1])
-def test_a_format_below_the_first_is_read_as_that_with_a_warning(tmp_path, number):
-    said = checked(tmp_path, f"[site]\nformat = {number}")
-    assert f"there is no format {number}" in said and "It has format 1." in said
+@pytest.mark.parametrize("number", [-1, 0, 1, 2, 3])
+def test_the_format_selects_nothing(tmp_path, number):
+    text = f"[site]\nformat = {number}"
+    assert policy_of(tmp_path, text) == policy_of(tmp_path, "")
+    assert checked(tmp_path, text) == ""
+
+
+@pytest.mark.parametrize("file", RELEASED_SITES, ids=lambda file: file.stem)
+def test_the_site_files_of_earlier_releases_open(file):
+    assert "valid" in CliRunner().invoke(config, ["check", "--config", str(file)]).stdout
+
+
+@pytest.mark.parametrize("section", ["detection", "policy"])
+def test_a_key_counts_as_set_also_with_its_default_value(tmp_path, section):
+    policy = policy_of(tmp_path, f"[{section}]\ntrain_seconds = 600")
+    assert policy.is_set("train_seconds") and not policy.is_set("data_seconds")
 
 
 @pytest.mark.parametrize(
@@ -57,9 +59,12 @@ def test_a_format_below_the_first_is_read_as_that_with_a_warning(tmp_path, numbe
     ],
 )
 def test_check_names_each_severity_that_reaches_nobody(tmp_path, targets, unreached):
-    said = checked(tmp_path, f"[site]\nformat = 2\n{targets}")
+    said = checked(tmp_path, targets)
     assert [name for name in ("critical", "warning") if f"{name} reach nobody" in said] == unreached
 
 
-def test_format_1_keeps_its_groups_so_that_no_open_alert_is_sent_again():
-    assert configuration(AlertsConfig(), 1)["route"]["group_by"] == ["cluster", "incident", "fault"]
+def test_check_gives_a_lone_pager_the_line_with_which_it_hears_of_broken_nodes(tmp_path):
+    line = 'severities = ["warning", "critical"]'
+    said = checked(tmp_path, ONCALL)
+    assert "broken nodes" in said and line in said
+    assert checked(tmp_path, ONCALL.replace('severities = ["critical"]', line)) == ""

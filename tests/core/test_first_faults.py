@@ -4,9 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from drills.harness.core_cluster import Cluster, small_fleet
-from outrider.config.policy import Format2Policy, Policy
+from outrider.config.policy import Policy
 from outrider.incidents import Replace
 from outrider.parsers.kernel.kernel_log import KernelLog
+from outrider.signals import BY_WITNESS
 
 
 def test_killed_rank_restarts_the_job_at_once_on_the_same_nodes() -> None:
@@ -81,15 +82,14 @@ def test_frozen_node_is_reported_as_hung_only_after_the_limit() -> None:
     assert [action.action for action in cluster.actions()] == ["snapshot", "quarantine", "restart"]
 
 
-@pytest.mark.parametrize(("policy", "warnings"), [(Policy, ["page"]), (Format2Policy, [])])
-def test_frozen_node_of_a_slow_job_warns_long_before_it_is_replaced(policy, warnings) -> None:
-    cluster = Cluster(policy=policy(mode="act"), step_s=10.0)
+def test_frozen_node_of_a_slow_job_warns_long_before_it_is_replaced() -> None:
+    cluster = Cluster(policy=Policy(mode="act"), step_s=10.0)
     cluster.run(61)
     cluster.silence("n3")
     cluster.answers["n3"] = "mute"
     cluster.stepping = False
     cluster.run(37)
-    assert [action.action for action in cluster.actions()] == warnings
+    assert [action.action for action in cluster.actions()] == ["page"]
     cluster.run(70)
     orders = [one.action for one in cluster.actions() if one.action not in ("page", "snapshot")]
     assert orders == ["quarantine", "restart"]
@@ -193,3 +193,16 @@ def test_the_restart_of_one_job_does_not_wait_for_that_of_another() -> None:
     cluster.run(1)
     first, second = (action for action in cluster.actions() if action.action == "restart")
     assert first.after and second.after == first.after
+
+
+@pytest.mark.parametrize(("answer", "fault"), [("refused", "agent.lost"), ("none", "node.lost")])
+def test_witnesses_need_not_reach_the_ports_that_peers_probe(answer, fault):
+    """A firewall may let only nodes probe each other."""
+    cluster = Cluster(None, Policy(mode="act"))
+    cluster.run(10)
+    cluster.silence("n5")
+    cluster.answers["n5"] = answer
+    for _ in range(45):
+        cluster.signal("probe", node="n5", data={"by": BY_WITNESS, "answer": "none"})
+        cluster.run(1)
+    assert {change.fault for change in cluster.changes("confirmed")} == {fault}

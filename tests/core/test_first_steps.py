@@ -4,7 +4,7 @@ import pytest
 
 from detectors.core.cluster.state import FIRST_STEPS
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
-from outrider.config.policy import Format1Policy, Policy, ScopeRule
+from outrider.config.policy import Policy, ScopeRule
 from outrider.incidents import Lifecycle
 
 LIMITS = {"train_seconds": 40.0, "init_seconds": 60.0, "compile_seconds": 120.0}
@@ -72,12 +72,6 @@ def test_a_reported_set_up_keeps_its_own_limit():
 def test_the_jobs_own_limit_counts_only_if_it_is_longer(hang_seconds, seconds):
     cluster = started(2, "train", jobs={"j1": ScopeRule(hang_seconds=hang_seconds)})
     assert_restarted_after(cluster, seconds)
-
-
-@pytest.mark.parametrize(("keys", "seconds"), [({}, 3600), ({"train_seconds": 40.0}, 40)])
-def test_format_1_lengthens_only_a_default_limit(keys, seconds):
-    [job] = started(1, "train").council.cluster.jobs.values()
-    assert job.phase_limit("train", Format1Policy(**keys), in_first_steps=True) == seconds
 
 
 def test_steps_that_were_too_fast_to_be_reported_count():

@@ -1,12 +1,10 @@
 """How long a stall may last follows from what its ranks do, and from the job's earlier pauses."""
 
-import os
-
 import pytest
 
 from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import Cluster, small_fleet
-from outrider.config.policy import FaultRule, Format2Policy, Policy, ScopeRule
+from outrider.config.policy import FaultRule, Policy, ScopeRule
 from outrider.signals import Signal
 from testbed.hangs.pausing_job import (
     HANGS,
@@ -23,24 +21,23 @@ def training(policy=None):
     return job
 
 
-@pytest.mark.parametrize(
-    ("kind", "busy"), [("stopped", [1]), ("deadlock", [0]), ("loader", [2]), ("loader", range(4))]
-)
-def test_ranks_that_do_nothing_are_restarted_early_with_the_reason(kind, busy):
+def test_a_stopped_rank_is_restarted_early_with_the_reason():
     job = training()
-    assert job.pause(HANGS[kind], 700, busy) == pytest.approx(75, abs=3)
+    assert job.pause(HANGS["stopped"], 700) == pytest.approx(75, abs=3)
     assert job.votes[0].response == "page"
-    assert "the limit for a restart is 75 s, because" in job.votes[0].reason
+    assert "the limit for a restart is 75 s, because a rank is stopped" in job.votes[0].reason
 
 
-@pytest.mark.parametrize("kind", ["loop", "sleep"])
-@pytest.mark.parametrize(("earlier", "limit"), [((), 600), (("save", "evaluation"), 240)])
-def test_a_loop_is_ended_early_only_after_the_first_pauses(kind, earlier, limit):
+@pytest.mark.parametrize("kind", ["deadlock", "loader", "loop", "sleep"])
+@pytest.mark.parametrize("busy", [[], [2], range(4)], ids=["none", "one", "all"])
+@pytest.mark.parametrize("earlier", [(), ("save", "evaluation")], ids=["first", "later"])
+def test_ranks_that_idle_or_loop_are_reported_and_get_the_full_limit(kind, busy, earlier):
     job = training()
     for name in earlier:
         job.pause(PAUSES[name], 100)
         job.train(7)
-    assert job.pause(HANGS[kind], 700) == pytest.approx(limit, abs=3)
+    assert job.pause(HANGS[kind], 700, busy) == 600
+    assert job.votes[0].response == "page"
 
 
 @pytest.mark.parametrize(("risk_steps", "limit"), [(300, 300), (3600, 600), (None, 600)])
@@ -58,24 +55,21 @@ def test_what_a_person_has_stopped_gets_the_full_limit(kind, busy):
 @pytest.mark.parametrize(
     ("policy", "limit"),
     [
-        (Format2Policy(), 600),
+        (Policy(written_keys=frozenset({"train_seconds"})), 600),
         (Policy(train_seconds=300.0), 300),
         (Policy(jobs={"j1": ScopeRule(hang_seconds=600.0)}), 600),
     ],
 )
 @pytest.mark.parametrize("kind", [HANGS["stopped"], PAUSES["recompilation"]])
-def test_an_older_file_and_a_chosen_limit_keep_their_meaning(policy, limit, kind):
+def test_a_chosen_limit_holds_as_it_is(policy, limit, kind):
     assert training(policy).pause(kind, 700) == limit
 
 
-def test_the_same_place_gets_the_full_limit_after_a_restart_and_another_does_not():
-    job = training()
-    limits = []
-    for kind in ("deadlock", "deadlock", "loader"):
-        limits.append(job.pause(HANGS[kind], 700))
-        job.restart_witness()
-        job.train(20)
-    assert limits == pytest.approx([75, 600, 75], abs=3)
+def test_a_jobs_own_limit_holds_also_if_it_equals_the_default():
+    job = PausingJob()
+    job.send("job", 1, limits={"train_s": 600})
+    job.train(20)
+    assert job.pause(HANGS["stopped"], 700) == 600
 
 
 def test_a_pause_like_one_that_ended_is_no_news_also_after_restarts():
@@ -86,7 +80,7 @@ def test_a_pause_like_one_that_ended_is_no_news_also_after_restarts():
     job.pause(HANGS["stopped"], 700)
     job.restart_witness()
     job.train(13)
-    assert job.pause(HANGS["loader"], 700) == pytest.approx(205, abs=3)
+    assert job.pause(HANGS["loader"], 700) == 600
     assert [vote.response for vote in job.votes] == ["restart"]
 
 
@@ -103,14 +97,14 @@ def test_a_stopped_rank_is_reported_in_a_regular_pause_too():
 def test_work_needs_no_alert_and_the_limit_follows_its_end():
     job = training()
     assert job.pause(PauseKind(PAUSES["save"].samples[:1]), 200) is None and not job.votes
-    assert 40 < job.pause(HANGS["deadlock"], 700) < 130
+    assert 540 < job.pause(HANGS["deadlock"], 700) <= 600
 
 
 def test_old_answers_cause_no_early_restart(monkeypatch):
     job = training()
-    job.pause(HANGS["deadlock"], 50)
+    job.pause(HANGS["stopped"], 50)
     monkeypatch.setattr(job, "_answer", lambda *_: None)
-    assert job.pause(HANGS["deadlock"], 700) == 550
+    assert job.pause(HANGS["stopped"], 700) == 550
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -182,23 +176,3 @@ def test_a_pause_is_known_by_where_its_rank_has_waited_for_its_gpu_before_it_wor
     job.train(7)
     job.pause(PauseKind((waits,)), 40)
     assert not job.votes
-
-
-@pytest.mark.parametrize(
-    ("calls", "limits"),
-    [
-        ("threading.py:3:wait concurrent/futures/_base.py:4:result", (600, 600)),
-        ("selectors.py:3:poll asyncio/runners.py:4:run", (600, 600)),
-        ("subprocess.py:3:waitpid", (600, 600)),
-        ("site-packages/any/client.py:3:get", (600, 600)),
-        ("threading.py:3:acquire threading.py:4:join", (600, 600)),
-        ("threading.py:3:wait queue.py:4:get", (75, 75)),
-        ("/job/train.py:9:acquire", (75, 75)),
-        ("/job/train.py:9:flock", (600, 75)),
-    ],
-)
-@pytest.mark.parametrize("is_in_step", [False, True])
-def test_a_wait_for_work_that_cannot_be_seen_gets_the_full_limit(calls, limits, is_in_step):
-    frames = [os.path.join("/usr/lib/python3.11", call) for call in calls.split()]
-    kind = PauseKind((("idle", *frames, "/job/train.py:9:main"),), is_in_step=is_in_step)
-    assert training().pause(kind, 700) == pytest.approx(limits[is_in_step], abs=3)

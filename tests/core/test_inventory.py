@@ -7,7 +7,7 @@ from collectors.agent.supervisor import CollectorState
 from collectors.runtime.block_devices import is_attached
 from collectors.runtime.types import MetricSample
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
-from outrider.config.policy import Format1Policy, Format2Policy, Policy
+from outrider.config.policy import Policy
 from outrider.parsers.kernel.host_kernel_messages import read_file_system
 
 
@@ -173,27 +173,18 @@ def ordered(cluster, name):
     return [one.node for one in cluster.actions() if one.action == name and not one.refusal]
 
 
-@pytest.mark.parametrize(
-    ("policy", "node", "seconds", "drains"),
-    [
-        (Policy, "n1", 60, True),
-        (Policy, "n5", 60, True),
-        (Format2Policy, "n5", 15, True),
-        (Format2Policy, "n1", 60, False),
-        (Format1Policy, "n1", 60, False),
-    ],
-)
-def test_responses_to_a_port_and_a_machine_check_in_each_format(policy, node, seconds, drains):
-    cluster = Cluster(None, policy(mode="act"))
+@pytest.mark.parametrize("node", ["n1", "n5"], ids=["busy", "idle"])
+def test_busy_and_idle_nodes_get_the_same_responses_to_a_port_and_a_machine_check(node):
+    cluster = Cluster(None, Policy(mode="act"))
     cluster.run(5)
     cluster.signal("link", node=node, nic="b", port=1, data={"state": "down", "was_up": True})
-    cluster.run(seconds - 1)
+    cluster.run(59)
     assert cluster.actions() == []
     cluster.run(2)
     assert [action.action for action in cluster.actions()] == ["page"]
     cluster.signal("kernel", node=node, data={"event": "machine_check"})
     cluster.run(2)
-    assert (ordered(cluster, "drain"), ordered(cluster, "restart")) == ([node] * drains, [])
+    assert (ordered(cluster, "drain"), ordered(cluster, "restart")) == ([node], [])
 
 
 @pytest.mark.parametrize("code", [74, 109, 119])

@@ -28,7 +28,7 @@ CHART = ROOT / "deploy/helm/outrider"
 #: The kinds that Kubernetes itself defines; others belong to the Prometheus operator.
 OPERATOR_KINDS = {"ServiceMonitor", "PrometheusRule"}
 ALL = {
-    "site": {"format": 3, "mode": "act"},
+    "site": {"mode": "act"},
     "scheduler": {"no_execute": True, "attempts_max": 3, "failure_conditions": ["A*"]},
     "ledger": {"backend": "etcd", "etcd": {"endpoints": ["http://etcd:2379"]}},
     "jobs": {"namespaces": ["training", "research"]},
@@ -198,10 +198,11 @@ def test_chart_grants_the_rights_of_the_plain_manifests() -> None:
 @pytest.mark.parametrize(
     ("site", "more", "writes"),
     [
-        ({"format": 3}, {"config": '# mode = "act"'}, False),
-        ({"format": 3}, {"config": '[[policy.selected_jobs]]\nmode = "act"'}, True),
-        ({"format": 3, "mode": "advise"}, {"jobs": {}}, True),
-        ({}, {}, True),
+        ({}, {"config": '# mode = "act"'}, False),
+        ({}, {"config": '[[policy.selected_jobs]]\nmode = "act"'}, True),
+        ({"mode": "advise"}, {"jobs": {}}, True),
+        ({}, {}, False),
+        ({"format": 1}, {}, False),
     ],
 )
 def test_a_site_that_only_observes_can_only_read(site, more, writes) -> None:

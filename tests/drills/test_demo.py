@@ -23,7 +23,7 @@ from drills import demo
 from drills.demo import JOBS, NODES, DemoFleet, prepare
 from outrider.config.fleet import FleetSection
 from outrider.config.ledger import LedgerSection
-from outrider.config.policy import PolicySection
+from outrider.config.policy import Policy
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
@@ -98,7 +98,7 @@ def test_the_first_live_steps_continue_the_past_without_a_gap(fleet: DemoFleet) 
 @pytest.mark.parametrize("fault", EXPECTED)
 def test_faults_are_found_by_the_real_rules(fleet: DemoFleet, fault: str) -> None:
     section = fleet.config.get(FleetSection)
-    engine = Engine(section.fleet(("w1",)), PolicySection(), "w1", ("w1",))
+    engine = Engine(section.fleet(("w1",)), Policy(), "w1", ("w1",))
     for job in fleet.jobs.values():
         fleet.describe(job)
     job = fleet.jobs["vision"]
@@ -127,7 +127,7 @@ def test_faults_are_found_by_the_real_rules(fleet: DemoFleet, fault: str) -> Non
 
 
 def test_readings_fill_the_charts_and_the_vendors_report_and_are_no_fault(fleet: DemoFleet) -> None:
-    engine = Engine(fleet.config.get(FleetSection).fleet(("w1",)), PolicySection(), "w1", ("w1",))
+    engine = Engine(fleet.config.get(FleetSection).fleet(("w1",)), Policy(), "w1", ("w1",))
     charts, log = ErrorSeries(), NodeLog(frozenset({"gpu-077"}))
     for minute in range(200):
         fleet.read_counts(["gpu-077"], minute)

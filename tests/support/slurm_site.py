@@ -117,7 +117,6 @@ class SlurmSite:
         )
         return f"""
 [site]
-format = 2
 name = "week"
 mode = "act"
 [fleet]

@@ -26,7 +26,7 @@ PAGER = '[[alerts.alertmanagers]]\nname = "am"\nurls = ["http://127.0.0.1:9"]\n'
 class Site:
     """Nodes with agents, and one job. `silent`: node -> its answer to probes."""
 
-    def __init__(self, folder, size, mode, more, site_format=2):
+    def __init__(self, folder, size, mode, more):
         self.nodes = [f"n{number}" for number in range(size)]
         fleet = "".join(
             node_settings(name, gpus=1, rack=f"r{at // 8}") for at, name in enumerate(self.nodes)
@@ -34,7 +34,7 @@ class Site:
         self.clock = SteppedClock()
         self.witness = SteppedWitness(
             folder,
-            f'[site]\nformat = {site_format}\nmode = "{mode}"\n{more}\n{fleet}',
+            f'[site]\nmode = "{mode}"\n{more}\n{fleet}',
             self.clock,
             10_000,
         )
@@ -140,8 +140,8 @@ class Site:
 @pytest.fixture
 def running(tmp_path):
     @contextlib.asynccontextmanager
-    async def run(size=3, mode="act", more="", job=("n0",), site_format=2):
-        site = Site(tmp_path, size, mode, more, site_format)
+    async def run(size=3, mode="act", more="", job=("n0",)):
+        site = Site(tmp_path, size, mode, more)
         async with site.witness.leading():
             if job:
                 site.start_job(*job)
@@ -165,26 +165,23 @@ async def test_a_recovered_fault_is_one_warning_that_lasts_until_the_release(run
         assert "Next:" not in site.page.body
 
 
-@pytest.mark.parametrize(("site_format", "severity"), [(1, "critical"), (2, "warning")])
-async def test_a_broken_node_reaches_a_lone_pager_or_the_health_says_that_it_does_not(
-    running, site_format, severity
-):
+async def test_the_health_says_that_a_broken_node_does_not_reach_a_lone_pager(running):
     oncall = '[[alerts.receivers]]\nname = "a"\nseverities = ["critical"]\nemail = "a@example.org"'
-    async with running(more=PAGER + oncall, job=(), site_format=site_format) as site:
+    async with running(more=PAGER + oncall, job=()) as site:
         site.report("xid", 79, "n0", gpu=0)
         await site.wait(5)
-        assert site.alerts == [f"gpu.fallen_off_bus {severity} firing"]
-        unreached = {("pager",): 1} if site_format == 2 else {}
-        assert site.metric("outrider_site_health") == {("incidents",): 1, **unreached}
+        assert site.alerts == ["gpu.fallen_off_bus warning firing"]
+        assert site.metric("outrider_site_health") == {("incidents",): 1, ("pager",): 1}
 
 
-def test_the_open_alert_of_release_0_3_stays_the_only_one_of_its_broken_node():
+def test_a_broken_node_keeps_an_open_alert_if_the_stored_one_was_that_of_an_outage():
     broken = record(state="resolved", fault="node.lost", out_of_service=("n1",))
     posted = IncidentAlert(
         incident=broken.incident, fault=broken.fault, severity="critical", standing="no_node"
     )
     broken = replace(broken, alerts=(posted,))
-    assert next_alerts(broken, {}, 9.0, is_ongoing=False, by_class=True) == (posted,)
+    own, ended = next_alerts(broken, {}, 9.0, is_ongoing=False)
+    assert (own.severity, own.is_over, ended) == ("warning", False, replace(posted, is_over=True))
 
 
 async def test_a_job_that_stays_down_is_critical_until_it_trains_whatever_the_reason_becomes(
@@ -381,18 +378,15 @@ async def test_a_silence_ends_one_alert_for_its_time(running):
         assert site.alerts == ["agent.lost warning firing over firing", "agent.lost warning firing"]
 
 
-@pytest.mark.parametrize(("site_format", "user"), [(2, None), (3, "ada")])
-async def test_a_programs_failure_goes_to_its_user_and_leaves_the_site_healthy(
-    running, site_format, user
-):
-    async with running(job=(), site_format=site_format) as site:
+async def test_a_programs_failure_goes_to_its_user_and_leaves_the_site_healthy(running):
+    async with running(job=()) as site:
         site.attempt, site.slots = 1, ["n0"]
         site.of_job("job", 1, slots=[["n0", 0]], synchronous=False, owner={"user": "ada"})
         site.of_job("process_exit", 1)
         for _ in range(6):
             await site.wait(3)
             assert not site.metric("outrider_site_health").keys() & {("incidents",), ("jobs",)}
-        assert site.page.labels.get("user") == user
+        assert site.page.labels.get("user") == "ada"
 
 
 async def test_a_false_alarm_accepts_a_changed_port(running):

@@ -7,8 +7,6 @@ site:
   mode: observe
   # Whether alerts are sent in mode observe too.
   notify: false
-  # `[site] format`. Set 3 for a new site. 0 names none, so that an upgrade changes no behaviour.
-  format: 0
 
 images:
   agent: outrider-agent:0.5.0
@@ -65,7 +63,7 @@ agent:
   mounts: []
 
 # Namespaces with training jobs that Outrider may restart. Empty: it restarts none.
-# With format 3, each gets the claim `outrider-agent`, by which its pods reach their node's agent.
+# Each gets the claim `outrider-agent`, by which its pods reach their node's agent.
 jobs:
   namespaces: []
   # Read the pods and jobs of all namespaces, for their names, owners and ends.

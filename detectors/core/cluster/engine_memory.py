@@ -92,11 +92,9 @@ class KnownPause(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class KnownPauses(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """The pauses of one run. `restarted`: sites and steps of stalls that were restarted early."""
+    """The pauses of one run."""
 
-    has_paused: bool = False
     kinds: list[KnownPause] = []
-    restarted: list[str] = []
 
 
 class KnownParts(msgspec.Struct, kw_only=True, omit_defaults=True):

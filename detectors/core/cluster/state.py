@@ -565,7 +565,7 @@ class JobState:
         own = policy.jobs.get(self.name)
         if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
             limit = own.hang_seconds
-        if may_compile and (policy.format >= 2 or not self.has_own_limit(phase, policy)):
+        if may_compile:
             return max(limit, self.phase_limit("compile", policy))
         return limit
 
@@ -574,8 +574,7 @@ class JobState:
         own = policy.jobs.get(self.name)
         if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
             return True
-        key = _limit_key(phase)
-        return self.limit(phase, getattr(policy, key)) != float(getattr(_DEFAULT_POLICY, key))
+        return f"{phase}_s" in self.limits or policy.is_set(_limit_key(phase))
 
     def life_of(self, node: str) -> float:
         """Return the latest time at which the job's ranks on `node` were certainly alive, or NEVER.

@@ -192,17 +192,6 @@ class Rule(Events):
         """Return the kinds of signals that this rule reads, each with its handler."""
         return {}
 
-    def drains_on_one_layer(self, node: str, fault: str) -> bool:
-        """Return whether evidence that drains an idle node also drains this one.
-
-        Below site format 3 a busy node waits for a second layer, unless none can come: a GPU
-        that hangs ends no rank, and a job without steps shows no stall.
-        """
-        jobs = self.cluster.jobs_on(node)
-        is_hang = fault in ("gpu.gsp_hang", "gpu.driver_hang")
-        is_unseen = is_hang and not any(job.is_watched for job in jobs)
-        return not jobs or is_unseen or self.policy.format >= 3
-
     # --- time ---
 
     def wake_at(self, when: float) -> None:

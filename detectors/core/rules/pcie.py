@@ -175,7 +175,7 @@ class PciePortRule(Rule):
                 return
         piece = confirmation(now, "pcie", signal.subject(), signal.text or text)
         subject = Subject(node=node, pci=port)
-        is_of_disk = payload.driver in DISK_DRIVERS and self.policy.format >= 3
+        is_of_disk = payload.driver in DISK_DRIVERS
         self.suspicions.suspect(
             "node.pcie",
             subject,

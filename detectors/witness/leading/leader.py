@@ -244,7 +244,7 @@ class Leader:
     Args:
         holder: this process's name as holder of the lease.
         make_council: returns a new council that continues from a state, after a fencing number.
-        policy: defines how long snapshots are waited for, and the severities; None: the defaults.
+        policy: defines how long snapshots are waited for; None: the defaults.
 
     Attributes:
         fleet: the one in force, which `make_council` uses; a council follows at its next turn.
@@ -301,7 +301,6 @@ class Leader:
         self._signals: dict[str, Signal] = {}
         self._recent = RecentSignals()
         self._waits = SnapshotWaits(policy or Policy())
-        self._site_format = (policy or Policy()).format
         #: Whether orders wait for the deliverer, and whether the last commit held a page for that.
         self.awaits_deliverer = False
         self._holds_page = False
@@ -635,7 +634,6 @@ class Leader:
             now,
             self._clock.wall(),
             self._heartbeat_seconds,
-            self._site_format,
         )
         for (incident, name), t in self._recovery_times.pop_all().items():
             writes.add_milestone(incident, name, t)

@@ -32,7 +32,6 @@ from detectors.ledger.views import IncidentView, read_view
 from detectors.witness import webhook_bodies
 from detectors.witness.operator_input import MOVED, MOVED_SECONDS, RELEASED, RELEASED_SECONDS
 from detectors.witness.status.alert_states import is_next_diagnosis, is_notable, next_alerts
-from outrider.config.site_format import FORMAT
 from outrider.fleet import Job
 from outrider.incidents import (
     CONFIRMED,
@@ -66,7 +65,6 @@ class LedgerWrites:
         jobs: where the ranks of each job are.
         now: the ledger's clock, seconds; `wall`: seconds since 1970.
         heartbeat_seconds: interval of heartbeats.
-        site_format: that of the site file.
     """
 
     def __init__(
@@ -77,9 +75,7 @@ class LedgerWrites:
         now: float,
         wall: float,
         heartbeat_seconds: float,
-        site_format: int = FORMAT,
     ) -> None:
-        self._site_format = site_format
         self._state = state
         self._jobs = jobs
         self._wall = wall
@@ -288,13 +284,7 @@ class LedgerWrites:
             posted = read_view(IncidentView, _encode(before)).all_alerts()
             record = msgspec.structs.replace(record, alerts=posted)
         cause = self.records.get(record.details.merged_into or "", record)
-        alerts = next_alerts(
-            record,
-            conditions,
-            self._wall,
-            is_ongoing=cause.state in OPEN,
-            by_class=self._site_format < 2,
-        )
+        alerts = next_alerts(record, conditions, self._wall, is_ongoing=cause.state in OPEN)
         if mute is Mute.SILENCED:
             alerts = tuple(
                 alert if alert.standing else msgspec.structs.replace(alert, is_over=True)

@@ -1,7 +1,6 @@
 """Derive which alerts an incident has, and their severities, from the controllers' states. No I/O.
 
 Critical means that a person must act now. Pagers and Prometheus's rules only pass the result on.
-In a site file of format 1, a critical fault class and every reported outage are critical too.
 """
 
 from collections.abc import Iterator, Mapping
@@ -34,24 +33,18 @@ def next_alerts(
     wall: float,
     *,
     is_ongoing: bool,
-    by_class: bool,
 ) -> tuple[IncidentAlert, ...]:
     """Return an incident's alerts, with those that have ended.
 
     Args:
         conditions: the job controller's, by key.
         is_ongoing: it is open, or the incident that it is a consequence of.
-        by_class: the severities are those of format 1.
     """
     jobs = [conditions.get(key) for key in _job_keys(record)]
     has_job_down = any(map(_is_not_back, jobs))
 
-    def is_of_fault(alert: IncidentAlert) -> bool:
-        # Releases up to 0.3 had one alert for a fault and its outage, and stored no start.
-        return not alert.standing or (by_class and not alert.since and not alert.is_over)
-
     def lasts(alert: IncidentAlert) -> bool:
-        if not is_of_fault(alert):
+        if alert.standing:
             if alert.standing == PROGRAM_FAILED:
                 return record.state in OPEN
             return is_ongoing and has_job_down and not alert.is_over
@@ -59,7 +52,7 @@ def next_alerts(
         return is_ongoing or is_ticket
 
     alerts = [replace(alert, is_over=not lasts(alert)) for alert in record.alerts or ()]
-    for severity, standing in _escalations(record, conditions, by_class=by_class):
+    for severity, standing in _escalations(record, conditions):
         alike = (
             at for at, alert in enumerate(alerts) if alert.standing and alert.severity == severity
         )
@@ -67,8 +60,8 @@ def next_alerts(
             alerts.append(_new_alert(record, severity, standing, wall))
         elif alerts[at].is_over:
             alerts[at] = replace(alerts[at], is_over=False, since=wall)
-    has_own = any(alert.incident == record.incident and is_of_fault(alert) for alert in alerts)
-    severity = _severity_of_fault(record, by_class=by_class)
+    has_own = any(alert.incident == record.incident and not alert.standing for alert in alerts)
+    severity = _severity_of_fault(record)
     if not has_own and (
         not alerts or record.out_of_service or (is_ongoing and severity == "critical")
     ):
@@ -87,7 +80,7 @@ def without_overdue_restarts(conditions: Mapping[str, JobCondition]) -> dict[str
 
 def urgent_alerts(record: IncidentRecord) -> Iterator[IncidentAlert]:
     """Return the alerts that can make the site's health `failing`; a fault's class cannot."""
-    is_urgent = _severity_of_fault(record, by_class=False) == "critical"
+    is_urgent = _severity_of_fault(record) == "critical"
     return (alert for alert in record.alerts or () if alert.standing or is_urgent)
 
 
@@ -111,7 +104,7 @@ def is_next_diagnosis(earlier: IncidentRecord, later: IncidentRecord) -> bool:
     return is_same_stall or earlier.details.merged_into == later.incident
 
 
-def _severity_of_fault(record: IncidentRecord, *, by_class: bool) -> Severity:
+def _severity_of_fault(record: IncidentRecord) -> Severity:
     """Return `critical` if Outrider is blind, or a job trains on with a corrupted state."""
     entry = FAULTS.get(record.fault)
     if entry is None:
@@ -122,20 +115,17 @@ def _severity_of_fault(record: IncidentRecord, *, by_class: bool) -> Severity:
     )
     if is_blind or is_wasted:
         return "critical"
-    return entry.severity if by_class or entry.severity == "info" else "warning"
+    return "info" if entry.severity == "info" else "warning"
 
 
 def _escalations(
-    record: IncidentRecord, conditions: Mapping[str, JobCondition], *, by_class: bool
+    record: IncidentRecord, conditions: Mapping[str, JobCondition]
 ) -> Iterator[tuple[Severity, str]]:
     """Yield a severity and a reason for each of its jobs that Outrider does not bring back."""
-    warned = {alert.standing for alert in record.alerts or () if alert.severity == "warning"}
     for outage in record.standstills.values() if record.state in OPEN else ():
         condition = conditions.get(job_key(outage.job, outage.launch))
         if condition is not None and condition.needs_person:
             yield "critical", condition.reason_code
-        elif by_class and outage.reason_code == record.stood and record.stood not in warned:
-            yield "critical", outage.reason_code
         elif outage.reason_code == PROGRAM_FAILED and not record.details.left_to_owner:
             yield "warning", PROGRAM_FAILED  # its owner expects it to be restarted
 

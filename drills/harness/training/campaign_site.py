@@ -104,7 +104,6 @@ class CampaignSite(Site):
         slurm = f'[[alerts.slurm]]\nname = "slurm"\nrank_map_dir = "{self.folder}/ranks"\n'
         return f"""# Written by `outrider drill --campaign`.
 [site]
-format = 2
 name = "campaign"
 mode = "act"
 

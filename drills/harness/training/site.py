@@ -32,7 +32,6 @@ class Site:
 
     `hung_after_seconds`: limit for hangs, shorter than Outrider's default of 60 s.
     `nodes`: the first `world` hold the job's slots, the others are spares.
-    `format`: of its site file; 0: it names none, so that release 0.4.0 reads it.
     """
 
     folder: Path
@@ -42,7 +41,6 @@ class Site:
     world: int = WORLD
     ports: dict[str, int] = field(default_factory=dict)
     run_dir: Path = Path()
-    format: int = 0
 
     def prepare(self) -> None:
         """Create folder, secrets and configuration, and choose ports."""
@@ -147,7 +145,6 @@ class Site:
         return f"""# Written by `outrider drill`.
 [site]
 notify = true
-{f"format = {self.format}" if self.format else ""}
 name = "drill"
 mode = "act"
 

@@ -17,9 +17,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 
 {{/* Not empty if Outrider may change nodes and jobs. `config` can give single jobs or faults a mode. */}}
 {{- define "outrider.writes" -}}
-{{- if lt (int .Values.site.format) 3 -}}
-{{- if .Values.jobs.namespaces }}true{{ end -}}
-{{- else if or (ne .Values.site.mode "observe") (regexMatch `(?m)^[^#\n]*\bmode["']?\s*=\s*["'](advise|act)` .Values.config) -}}
+{{- if or (ne .Values.site.mode "observe") (regexMatch `(?m)^[^#\n]*\bmode["']?\s*=\s*["'](advise|act)` .Values.config) -}}
 true
 {{- end -}}
 {{- end -}}

@@ -1,4 +1,3 @@
-{{- if ge (int .Values.site.format) 3 }}
 {{- $claim := printf "%s-agent" (include "outrider.name" .) }}
 {{- range .Values.jobs.namespaces }}
 {{- $volume := printf "%s.%s.%s" $claim $.Release.Namespace . }}
@@ -33,5 +32,4 @@ spec:
   volumeName: {{ $volume }}
   resources:
     requests: {storage: 1Mi}
-{{- end }}
 {{- end }}

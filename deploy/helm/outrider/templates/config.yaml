@@ -13,9 +13,6 @@ data:
     [site]
     name = {{ .Values.site.name | toJson }}
     mode = {{ .Values.site.mode | toJson }}
-    {{- with .Values.site.format }}
-    format = {{ int . }}
-    {{- end }}
     {{- if .Values.site.notify }}
     notify = true
     {{- end }}

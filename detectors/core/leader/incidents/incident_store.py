@@ -434,9 +434,8 @@ class IncidentStore:
         if incident.state is State.SUSPECTED:
             incident.move(State.CONFIRMED, now)
             incident.confirmed_t = now
-        if self.policy.format >= 3:
-            jobs = list(filter(None, map(self.cluster.jobs.get, incident.jobs)))
-            incident.details.tenant = _tenant_of(jobs) or None
+        jobs = list(filter(None, map(self.cluster.jobs.get, incident.jobs)))
+        incident.details.tenant = _tenant_of(jobs) or None
         self._ordered.guard.blind |= _is_blinding(incident)
         consequences = self.consequences_of(incident, vote) if vote is not None else []
         for other in consequences:

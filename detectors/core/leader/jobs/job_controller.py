@@ -345,8 +345,7 @@ class JobController:
         stopped_t = self.outages.first_stop_t(state, now)  # without a quorum, that was long ago
         broken_gpus = self._store.gpu_faults_at(incident.subject.node or "", stopped_t)
         return (
-            policy.format < 2
-            or any(fault.response == "restart" for fault in broken_gpus)
+            any(fault.response == "restart" for fault in broken_gpus)
             or not state.is_adopted
             or self._known.job(state.key).is_attached
             or self.outages.keeps_restart(state)

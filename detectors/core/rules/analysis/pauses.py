@@ -23,19 +23,8 @@ class PauseBook:
         same = (kind for kind in kinds if not set(kind.sites).isdisjoint(sites))
         return next(same, None) or next((kind for kind in kinds if kind.is_due(step)), None)
 
-    def has_paused(self, run: str) -> bool:
-        """Return whether a run has come out of any pause."""
-        return run in self.runs and self.runs[run].has_paused
-
-    def was_restarted_at(self, run: str, sites: Collection[str], step: int) -> bool:
-        """Return whether a stall at this place or step has led to an early restart."""
-        places = self.runs[run].restarted if run in self.runs else ()
-        return not {*sites, str(step)}.isdisjoint(places)
-
     def note_end(self, run: str, sites: Collection[str], step: int, seconds: float) -> None:
         """Note a pause that has ended by itself. A short one has no sites."""
-        known = self._of(run)
-        known.has_paused = True
         kind = self.like(run, sites, step) or (KnownPause(step=step) if sites else None)
         if kind is None:
             return
@@ -46,12 +35,8 @@ class PauseBook:
         kind.step = step
         kind.seconds = max(kind.seconds, round(seconds, 1))
         kind.sites = [*dict.fromkeys([*sorted(sites), *kind.sites])][:SITES_MAX]
-        known.kinds = [kind, *(other for other in known.kinds if other is not kind)][:KINDS_MAX]
-
-    def note_restart(self, run: str, sites: Collection[str], step: int) -> None:
-        """Note a restart ahead of the configured limit."""
         known = self._of(run)
-        known.restarted = [str(step), *sorted(sites), *known.restarted][: SITES_MAX * KINDS_MAX]
+        known.kinds = [kind, *(other for other in known.kinds if other is not kind)][:KINDS_MAX]
 
     def _of(self, run: str) -> KnownPauses:
         known = self.runs[run] = self.runs.pop(run, KnownPauses())

@@ -1,7 +1,8 @@
 """Classify a stall by what its ranks do, and decide how long it may last. No clock and no I/O.
 
 A stack shows where a rank is, and its processes' counters show whether it does anything there.
-docs/explanation/hangs.md has the limits and their reasons.
+Neither proves that an idle or looping rank will not continue, so only a stopped rank shortens the
+limit. docs/explanation/hangs.md has the limits and their reasons.
 """
 
 from collections.abc import Callable, Collection, Container
@@ -13,13 +14,10 @@ from typing import Final
 from detectors.core.rules.analysis.rank_positions import WAITING
 from outrider.signals import StackLocation, StacksPayload
 
-#: Least limits for ranks that do nothing, and for those that compute or sleep without a result.
-IDLE_SECONDS: Final = 75.0
-LOOP_SECONDS: Final = 240.0
-#: The evidence must have been unchanged for this part of a limit.
-UNCHANGED_PART: Final = 0.6
-#: A pause may take so many times as long as the longest of its kind, as NVRx allows by default.
-LEARNT_FACTOR: Final = 5.0
+#: Least limit of a job with a stopped rank, the only stall that is restarted early.
+STOPPED_SECONDS: Final = 75.0
+#: The rank must have been stopped for this part of that limit.
+STOPPED_PART: Final = 0.6
 #: Work counts for this long, seconds: single samples also find a working rank in a wait.
 WORK_SECONDS: Final = 200.0
 SITES_MAX: Final = 32
@@ -101,7 +99,6 @@ class Stall:
         work, work_t: the phase whose work a rank has shown last, and when.
         result_t: when that was more than computing in the model, which an endless loop does too.
         risk_steps: node -> the steps that a restart would cost its ranks; None: unknown.
-        early_t: when it is restarted ahead of the configured limit.
     """
 
     step: int
@@ -113,7 +110,6 @@ class Stall:
     work_t: float = -inf
     result_t: float = -inf
     risk_steps: dict[str, int | None] = field(default_factory=dict)
-    early_t: float = inf
     _active: set[int] = field(default_factory=set)
     _at_gpu: dict[int, StackLocation] = field(default_factory=dict)
     _ranks: dict[int, _Rank] = field(default_factory=dict)
@@ -140,10 +136,7 @@ class Stall:
                     self.work_t = t
                     self.result_t = self.result_t if (work, use) == ("eval", "cpu") else t
                 before = self._ranks.get(rank)
-                since_t = began_t
-                if before is not None and before.conduct is conduct:
-                    has_moved = conduct is Conduct.IDLE and before.frames != place.frames
-                    since_t = t if has_moved else before.since_t
+                since_t = before.since_t if before and before.conduct is conduct else began_t
                 self._ranks[rank] = _Rank(conduct, place.frames, since_t, t)
 
     def _add_sites(self, place: StackLocation, *, is_busy: bool) -> None:
@@ -201,11 +194,7 @@ class Stall:
             is_clear = bool(leading)
         if not is_clear or top is Conduct.WAITS_FOR_GPU:
             return Conduct.UNKNOWN, -inf, -inf
-        sampled = leading if top is Conduct.STOPPED else self._ranks.values()
-        since_t = max(rank.since_t for rank in leading)
-        if top is not Conduct.STOPPED:
-            since_t = max(since_t, self.work_t)
-        return top, since_t, min(rank.t for rank in sampled)
+        return top, max(rank.since_t for rank in leading), min(rank.t for rank in leading)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -215,35 +204,29 @@ class StallFacts:
     Attributes:
         ceiling: the configured limit; `is_set`: the site or the job has chosen it.
         alert_seconds: after which the job's step time makes it a stall.
-        changed_seconds: how long after its last progress the `conduct` began.
+        stopped_after_seconds: how long after its last progress a rank was stopped.
         work, work_ceiling: the phase whose work it has shown, and the limit that follows.
         is_work_recent: it has shown that lately.
         cost_seconds: of a restart: the lost steps, and the start. None: unknown.
-        longest_seconds: of the earlier pauses like it; 0: there was none.
-        is_periodic: such a pause is due at this step.
-        has_paused: its run has come out of some pause before.
-        is_repeat: it was restarted at this place before.
+        is_known_pause: an earlier pause like it has ended by itself.
     """
 
     ceiling: float
     is_set: bool = False
     alert_seconds: float = 0.0
     conduct: Conduct = Conduct.UNKNOWN
-    changed_seconds: float = 0.0
+    stopped_after_seconds: float = 0.0
     work: str = ""
     work_ceiling: float = 0.0
     is_work_recent: bool = False
     cost_seconds: float | None = None
-    longest_seconds: float = 0.0
-    is_periodic: bool = False
-    has_paused: bool = False
-    is_repeat: bool = False
+    is_known_pause: bool = False
 
     @property
     def is_expected(self) -> bool:
         """Whether it is no news: it shows work, or is like an earlier pause that ended."""
         is_working = self.is_work_recent and self.conduct is not Conduct.IDLE
-        return self.conduct < Conduct.STOPPED and (is_working or self.longest_seconds > 0)
+        return self.conduct < Conduct.STOPPED and (is_working or self.is_known_pause)
 
 
 def hang_limit(facts: StallFacts) -> tuple[float, str]:
@@ -254,37 +237,15 @@ def hang_limit(facts: StallFacts) -> tuple[float, str]:
         return ceiling, "the site or the job has set it"
     if conduct is Conduct.DEBUGGED:
         return ceiling, "a debugger is attached"
-    is_inert = conduct in (Conduct.STOPPED, Conduct.IDLE)
-    # An evaluation or a compilation also has parts that only compute.
-    if facts.work and not is_inert and (conduct > Conduct.LOOPS or facts.work != "checkpoint"):
-        return max(
-            ceiling, facts.work_ceiling
-        ), f"its ranks have worked, as in the phase {facts.work}"
-    if conduct is Conduct.UNKNOWN or conduct is Conduct.WORKS:
-        return ceiling, "it is not known whether its ranks work"
-    if facts.is_repeat:
-        return ceiling, "it was restarted at this place before"
+    if conduct is not Conduct.STOPPED:
+        if facts.work:
+            reason = f"its ranks have worked, as in the phase {facts.work}"
+            return max(ceiling, facts.work_ceiling), reason
+        return ceiling, "nothing shows that it cannot continue"
     if facts.cost_seconds is None:
         return ceiling, "it is not known how much work a restart would lose"
-    if conduct is not Conduct.STOPPED and facts.is_periodic:
-        return ceiling, "it pauses regularly at such a step"
-    if not (is_inert or facts.has_paused):
-        return ceiling, "this may be its first checkpoint or evaluation"
-    least = max(IDLE_SECONDS if is_inert else LOOP_SECONDS, 2 * facts.alert_seconds)
-    seconds, reason = max(
-        (max(least, facts.changed_seconds + UNCHANGED_PART * least), _REASONS[conduct]),
-        (facts.cost_seconds, f"a restart would cost {facts.cost_seconds:.0f} s"),
-        (
-            0.0 if conduct is Conduct.STOPPED else LEARNT_FACTOR * facts.longest_seconds,
-            f"a pause like it has taken {facts.longest_seconds:.0f} s",
-        ),
-    )
-    return min(seconds, ceiling), reason
-
-
-_REASONS: Final = {
-    Conduct.STOPPED: "a rank is stopped, and a restart costs little",
-    Conduct.IDLE: "no rank does any work, and a restart costs little",
-    Conduct.LOOPS: "it neither reads nor writes, and a restart costs little",
-    Conduct.WAITS: "all ranks wait for each other, and a restart costs little",
-}
+    least = max(STOPPED_SECONDS, 2 * facts.alert_seconds)
+    seconds = max(least, facts.stopped_after_seconds + STOPPED_PART * least)
+    if facts.cost_seconds > seconds:
+        return min(facts.cost_seconds, ceiling), f"a restart would cost {facts.cost_seconds:.0f} s"
+    return min(seconds, ceiling), "a rank is stopped, and a restart costs little"

@@ -151,18 +151,9 @@ class GpuDriverRule(Rule):
             pieces.append(confirmation(when, "kernel", Subject(node=gpu.node), words))
         if outlier := self._find_outlier(gpu, now):
             pieces.append(confirmation(now, "gpu_state", subject, outlier))
-        drains = self.drains_on_one_layer(gpu.node, "gpu.driver_hang")
         known = self.suspicions.find("gpu.driver_hang", gpu.key())
         second = bool(more) or (known is not None and len(known.layers()) > 1)
-        response = (
-            "restart"
-            if second
-            else "watch"
-            if now - since < CALL_SURE_SECONDS
-            else "drain"
-            if drains
-            else "page"
-        )
+        response = "restart" if second else "watch" if now - since < CALL_SURE_SECONDS else "drain"
         may_stop_jobs = response == "drain" and bool(self.cluster.jobs_on(gpu.node))
         self.suspicions.suspect(
             "gpu.driver_hang",
@@ -173,8 +164,7 @@ class GpuDriverRule(Rule):
             reason=text,
             reason_code="stuck",
             response=response,
-            sure=True,
-            decisive=drains or second,
+            decisive=True,
             details=VoteDetails(may_stop_jobs=may_stop_jobs or None),
             lasts=LASTS_SECONDS * 3,
         )

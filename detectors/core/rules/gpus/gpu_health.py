@@ -194,7 +194,6 @@ class GpuHealthRule(Rule):
         self.gpus = gpus
         self._cards: dict[int, _Card] = {}
         self._nodes: dict[str, _Node] = {}
-        self._missing: dict[str, int] = {}
         self._corrected = CorrectedErrors()
         #: GPU -> when a link of it went down, and the text of that report.
         self._links_down: dict[int, tuple[float, str]] = {}
@@ -466,14 +465,12 @@ class GpuHealthRule(Rule):
         ):
             return
         if signal.value >= expected:
-            self._missing.pop(str(node), None)
             self.suspicions.retract_subject(
                 "gpu.missing", Subject(node=node), now, "all GPUs are there"
             )
             return
         if not signal.value and self.cluster.is_maintained(str(node)):
             return  # its driver is being replaced, or is not loaded yet
-        self._missing[str(node)] = seen = self._missing.get(str(node), 0) + 1
         count = f"{signal.value:.0f} of {expected:.0f} GPUs"
         gpu = self.gpus.find(signal, payload)
         subject = Subject(node=node)
@@ -485,7 +482,7 @@ class GpuHealthRule(Rule):
             advice = "check whether the node has lost a GPU, or the store its series"
             self._unseen(subject, key, text, advice, now)
             return
-        if payload.lacks_library and self.policy.format >= 3:
+        if payload.lacks_library:
             advice = "check the driver's installation, and the runtime of the agent's container"
             self._unseen(subject, key, "the agent lacks NVML, and sees no GPU", advice, now)
             return
@@ -501,7 +498,6 @@ class GpuHealthRule(Rule):
             reason_code="missing",
             decisive=True,
             response=self.thresholds.lost_gpu_response if payload.lost else None,
-            sure=seen >= 2 or self.drains_on_one_layer(str(node), "gpu.missing"),
             lasts=LASTS_SECONDS,
         )
 

@@ -278,9 +278,6 @@ class GpuXidRule(Rule):
                 case.evidence.append(piece)
                 self._report(case, now)
                 return
-        waits = (
-            not self.drains_on_one_layer(node, "gpu.missing") and self.thresholds.needs_second_layer
-        )
         # Any program can print such a line, so it proves nothing by itself.
         unproven = signal.source in PRINTED and self.thresholds.needs_second_layer
         reason, repair = _FAILED_STARTS.get(str(payload.event), _FAILED_STARTS["gpu_init_failed"])
@@ -291,10 +288,10 @@ class GpuXidRule(Rule):
             piece.subject,
             key_subject=Subject(node=node),
             now=now,
-            response="page" if waits or unproven else "drain",
+            response="page" if unproven else "drain",
             culprit="none" if is_of_container else None,
             repair=repair,
-            decisive=not waits and not unproven,
+            decisive=not unproven,
             evidence=(piece,),
             reason=reason.format(node=node),
             reason_code=str(payload.event),
@@ -642,7 +639,7 @@ class GpuXidRule(Rule):
             response = case.response(decisive=True)
         is_busy = bool(self.cluster.jobs_on(cause.gpu.node))
         may_be_remote = case.fault() == "gpu.nvlink" and not (decisive or case.waited)
-        waits = may_be_remote and self.thresholds.needs_second_layer and self.policy.format >= 3
+        waits = may_be_remote and self.thresholds.needs_second_layer
         if response == "restart":
             case.met_job = case.met_job or is_busy
             if not (decisive or waits or case.old) and self._is_widespread(case, cause, now):
@@ -657,7 +654,7 @@ class GpuXidRule(Rule):
         is_unproven = response in ("drain", "restart") and not decisive
         may_stop_jobs = None
         lacks_layer = (awaits_line or is_unproven) and self.thresholds.needs_second_layer
-        drains = response == "restart" and self.drains_on_one_layer(cause.gpu.node, case.fault())
+        drains = response == "restart"
         if lacks_layer and drains and not waits:
             response, decisive = "drain", True
             may_stop_jobs = _needs_operator(case) or None
@@ -695,7 +692,7 @@ class GpuXidRule(Rule):
         Draining all nodes of a job would use up the hourly limits, which its restart needs too.
         """
         policy = self.policy
-        if case.is_widespread is None and policy.format >= 3 and self.thresholds.needs_second_layer:
+        if case.is_widespread is None and self.thresholds.needs_second_layer:
             last, first = self._series.get(cause.reading.code.code, (now, set()))
             if now - last > policy.brake_window_seconds:
                 first.clear()

@@ -334,8 +334,6 @@ class HostRule(Rule):
             lost = payload.killed or payload.severity == "fatal"
             if lost or (known is not None and known.response == "restart"):
                 response = "restart"
-        elif event == "machine_check" and not self.drains_on_one_layer(node, "node.memory"):
-            response = "page"
         reason = f"{node}: {piece.text}"
         self._suspect("node.memory", node, now, (piece,), reason, event, response=response)
 

@@ -191,7 +191,7 @@ class InventoryRule(Rule):
         levels = self._levels[group, part]
         ((usual, peers),) = levels.most_common(1)
         is_odd = (level or 0.0) < usual and peers >= max(PEERS_MIN, PEERS_SHARE * levels.total())
-        if not is_odd or part in known.accepted or self.policy.format < 3:
+        if not is_odd or part in known.accepted:
             return ""
         return f"is {_level_text(kind, level)}, and {_level_text(kind, usual)} on {peers} peers"
 

@@ -64,7 +64,7 @@ class KernelMessageRule(Rule):
         if response == "restart":
             self._last_severe[node] = (now, message, subject)
         if response in ("drain", "restart"):
-            drains = self.thresholds.sees_jobs and self.drains_on_one_layer(node, message.fault)
+            drains = self.thresholds.sees_jobs
             response = "drain" if drains else self.thresholds.response_for_single_layer(response)
         piece = confirmation(now, "kernel", subject, signal.text or message.headline)
         if response != "ignore":

@@ -227,7 +227,6 @@ class SilenceFacts:
     hung_after: float
     hard: bool
     jobs_hang: bool = False
-    site_format: int = 1
 
     @property
     def names(self) -> str:
@@ -357,7 +356,7 @@ def _no_heartbeat_finding(facts: SilenceFacts, shown: tuple[Evidence, ...]) -> S
             shown,
         )
     reason = f"{names}; its kernel answers, its processes do not"
-    if facts.hard and facts.site_format >= 3:  # as on an idle node; only the restart waits
+    if facts.hard:  # as on an idle node; only the restart waits
         return SilenceVerdict("node.hung", True, reason, "mute_busy", "page", shown)
     return SilenceVerdict("node.lost", False, reason, "mute", "watch", shown)
 
@@ -789,7 +788,6 @@ class SilenceRule(Rule):
             hung_after=self._hung_after(case),
             hard=hard,
             jobs_hang=now >= self._jobs_hang_t(case),
-            site_format=self.policy.format,
         )
 
     # --- evidence ---

@@ -55,9 +55,7 @@ TIMEOUTS_MAX = 8
 #: has two answers; but not before half of the time has passed.
 ASK_AHEAD_SECONDS = 12.0
 #: Times between further requests; the last one is repeated.
-ASK_AGAIN_SECONDS = (5.0, 25.0, 60.0, 120.0, 300.0)
-#: The same where the answers decide the limit.
-ASK_FOR_WORK_SECONDS = (5.0, 15.0, 25.0, 60.0)
+ASK_AGAIN_SECONDS = (5.0, 15.0, 25.0, 60.0)
 #: A job counts as suspended for this long after its scheduler has reported it; then it is asked
 #: again.
 SUSPENSION_SECONDS = 30.0
@@ -253,7 +251,7 @@ class HangRule(Rule):
 
     def new_attempt(self, state: JobState, now: float) -> None:
         """Forget what the ranks of the attempt before reported."""
-        self._limits.end_attempt(state, now)
+        self._limits.end_attempt(state)
         for table in (
             self.stall_limits,
             self._unreported,
@@ -536,9 +534,8 @@ class HangRule(Rule):
             name = short_hash("stalled", state.key, state.incarnation, state.step, asked.in_step)
             reason = f"no progress for {now - state.moved_t:.0f} s"
             self._request(CopyRequest(decision_id=name, job=state.key, reason=reason, stalled=True))
-            pauses = ASK_AGAIN_SECONDS if self.policy.format < 3 else ASK_FOR_WORK_SECONDS
             asked.last_t = now
-            asked.next_t = now + pauses[min(asked.in_stall, len(pauses) - 1)]
+            asked.next_t = now + ASK_AGAIN_SECONDS[min(asked.in_stall, len(ASK_AGAIN_SECONDS) - 1)]
             asked.in_step += 1
             asked.in_stall += 1
         self._judge_at(state, asked.next_t)

@@ -85,11 +85,9 @@ class HangLimits:
             attempt.stall.add(sample, ranks, in_step, t)
             attempt.stall.risk_steps[node] = sample.risk_steps
 
-    def end_attempt(self, state: JobState, now: float) -> None:
-        """Forget an attempt. Its stall has ended it if the other witnesses may have voted so."""
-        attempt = self._attempts.pop(state.key, None)
-        if attempt and (stall := attempt.stall) and now >= stall.early_t - CONFIRM_SECONDS:
-            self.pauses.note_restart(state.run, stall.places, stall.step)
+    def end_attempt(self, state: JobState) -> None:
+        """Forget an attempt and its stall."""
+        self._attempts.pop(state.key, None)
 
     def stopped_ranks(self, state: JobState) -> list[int]:
         """Return the ranks of a stalled job that a signal has stopped."""
@@ -114,7 +112,7 @@ class HangLimits:
         attempt = self._attempts.get(state.key)
         stall = attempt.stall if attempt else None
         policy = self._policy
-        if policy.format < 3 or stall is None or stall.progress_t != state.progress_t:
+        if stall is None or stall.progress_t != state.progress_t:
             return HangLimit(hard)
         conduct, since_t, sampled_t = stall.finding(state.size, positions.is_waiting)
         if positions.is_moving() and conduct <= Conduct.WORKS:
@@ -124,26 +122,21 @@ class HangLimits:
         # Work counts as progress, up to the limit of its own phase.
         worked_seconds = stall.result_t - state.moved_t
         work_ceiling = min(worked_seconds + hard, state.phase_limit(stall.work or "train", policy))
-        sites = stall.places
-        like = self.pauses.like(state.run, sites, stall.step)
+        like = self.pauses.like(state.run, stall.places, stall.step)
         facts = StallFacts(
             ceiling=hard,
             is_set=state.has_own_limit(state.phase or "train", policy),
             alert_seconds=soft,
             conduct=conduct,
-            changed_seconds=since_t - state.moved_t,
+            stopped_after_seconds=since_t - state.moved_t,
             work=stall.work,
             work_ceiling=work_ceiling,
             is_work_recent=now < stall.work_t + WORK_SECONDS,
             cost_seconds=self.cost_seconds(state),
-            longest_seconds=like.seconds if like else 0.0,
-            is_periodic=like is not None and like.is_due(stall.step),
-            has_paused=self.pauses.has_paused(state.run),
-            is_repeat=self.pauses.was_restarted_at(state.run, sites, stall.step),
+            is_known_pause=like is not None,
         )
         seconds, reason = hang_limit(facts)
-        stall.early_t = state.moved_t + seconds if seconds < hard else inf
-        is_confirmed = seconds >= hard or sampled_t >= stall.early_t - 2 * CONFIRM_SECONDS
+        is_confirmed = seconds >= hard or sampled_t >= state.moved_t + seconds - 2 * CONFIRM_SECONDS
         return HangLimit(seconds, reason, is_confirmed, facts.is_expected, conduct is Conduct.WORKS)
 
     def _attempt(self, state: JobState) -> _Attempt:

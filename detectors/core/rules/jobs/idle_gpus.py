@@ -55,7 +55,7 @@ class IdleGpuRule(Rule):
         self._jobs: dict[str, _Loads] = {}
 
     def job_described(self, state: JobState, now: float) -> None:
-        if self.policy.format >= 3 and self.thresholds.is_ongoing and state.size > 1:
+        if self.thresholds.is_ongoing and state.size > 1:
             self._jobs.setdefault(state.key, _Loads())
             self.wake_at(now + CHECK_SECONDS)
 

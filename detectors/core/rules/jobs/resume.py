@@ -210,8 +210,7 @@ class ResumeRule:
                 self._restored(state, history, step, payload, now)
             case "mismatch" if self.cluster.job_of(signal, payload, now) is not None:
                 text = signal.text or "a rank does not continue as it was saved"
-                is_slight = payload.reason == "near_loss" and self.policy.format >= 2
-                response = "watch" if is_slight else None
+                response = "watch" if payload.reason == "near_loss" else None
                 self._suspect(state, "job.resume_mismatch", now, text, "contents", response)
             case _:
                 pass

@@ -428,7 +428,7 @@ class PortLinkRule(Rule):
         elif len(layers) > 1 or not (self.thresholds.needs_second_layer or port.hearsay):
             response = "restart" if port.was_up else "drain"
             self.table.suspect(port, "nic.down", now, text, "down_and_job", response=response)
-        elif now >= page_at or (self.policy.format < 3 and not self.cluster.jobs_on(port.node)):
+        elif now >= page_at:
             self.table.suspect(port, "nic.down", now, text, "down", response="page")
         else:
             self.table.suspect(port, "nic.down", now, text, "down_young", response="watch")
