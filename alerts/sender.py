@@ -14,7 +14,6 @@ from alerts.page_text import WorkByNode
 from detectors.ledger.protocol import Ledger, OutboxRow
 from detectors.ledger.views import IncidentView
 from outrider.config.alerts import AlertsConfig
-from outrider.deprecation import renamed_names
 from outrider.incidents import ResultDetail
 from outrider.system.tls import client_context
 
@@ -206,6 +205,3 @@ def unreachable(error: Exception) -> Attempt:
     """Return the outcome of an attempt whose connection failed."""
     reason = f"cannot be reached: {error}"
     return Attempt(outcome="retry", reason=reason, reason_code="unreachable")
-
-
-__getattr__ = renamed_names(__name__, Surroundings="SenderContext")

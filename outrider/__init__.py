@@ -5,15 +5,11 @@ Importing this package needs the standard library only; `attach` imports torch.
 
 from typing import TYPE_CHECKING, Any
 
-from outrider import moved_modules
-
 if TYPE_CHECKING:
     from outrider.sdk import Run, attach, run_id
 
 __version__ = "0.5.0"
 __all__ = ["Run", "__version__", "attach", "run_id"]
-
-moved_modules.install()
 
 
 def __getattr__(name: str) -> Any:

@@ -10,7 +10,6 @@ from typing import TypedDict
 import msgspec
 
 from collectors.runtime.files import replace_file
-from outrider.deprecation import renamed_names
 from outrider.pci_addresses import normal_pci
 from outrider.protocol.wire import UNREADABLE
 
@@ -78,6 +77,3 @@ class GpuInventory:
             return
         self._modified_ns = modified_ns
         self._gpus = {gpu.pci: gpu for gpu in gpus}
-
-
-__getattr__ = renamed_names(__name__, normalize_pci="normal_pci")

@@ -17,7 +17,6 @@ from drills.faults import (
     verdicts,
 )
 from drills.faults.kind import DECLARED, FaultKind, Group, Injection
-from outrider.deprecation import warn_renamed
 
 __all__ = ["KINDS", "SHORT_NAMES", "FaultKind", "Group", "Injection"]
 
@@ -37,11 +36,3 @@ SHORT_NAMES: Final = {
     "agent": "agent-killed",
     "jitter": "heartbeats-lost",
 }
-
-
-def __getattr__(name: str) -> Injection:
-    """Return a kind's function: release 0.1.0 had all of them in one module."""
-    if (kind := KINDS.get(name.replace("_", "-"))) is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    warn_renamed(f"{__name__}.{name}", f"{kind.inject.__module__}.{name}")
-    return kind.inject

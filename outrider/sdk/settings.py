@@ -7,10 +7,9 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from outrider import rank_environment
-from outrider.deprecation import renamed_fields, renamed_names, warn_renamed
 from outrider.protocol import resume_trace
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from outrider.sdk.log import warn_for_job, warn_once
@@ -96,12 +95,6 @@ class RankIdentity:
             node_ranks=rank_environment.node_ranks_of(table) or 1,
         )
 
-    @classmethod
-    def of(cls, environment: Mapping[str, str] | None = None) -> RankIdentity:
-        """Do as `from_environment`. Deprecated."""
-        warn_renamed("Place.of", "RankIdentity.from_environment")
-        return cls.from_environment(environment)
-
     @property
     def node_slots(self) -> range:
         """The slots that are expected on this node: launchers number a node's ranks in a row."""
@@ -123,15 +116,6 @@ class RankIdentity:
         )
 
 
-@renamed_fields(
-    poll="poll_seconds",
-    hold="hold_seconds",
-    grace="grace_seconds",
-    patience="patience_seconds",
-    publish="publish_seconds",
-    reconnect="reconnect_seconds",
-    own_freeze="freeze_seconds",
-)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Time limits of the side thread.
@@ -170,7 +154,6 @@ class Limits:
     archive_seconds: float = 60.0
 
 
-@renamed_fields(every_steps="save_every_steps", every_seconds="save_every_seconds")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
     """Options that the script gives to `attach`, which describes them.
@@ -201,16 +184,6 @@ class RunOptions:
     def leaves_random_open(self) -> bool:
         """Whether the script has chosen neither seeds for each step nor every rank's state."""
         return self.seed is None and self.reseed is None
-
-
-class _Plan(RunOptions):
-    """Options with the defaults of the first release."""
-
-    def __init__(self, **given: Any) -> None:
-        super().__init__(**{"seed": 0, "reseed": True, **given})
-
-
-__getattr__ = renamed_names(__name__, Place="RankIdentity", Plan=("_Plan", "RunOptions"))
 
 
 def why_not_writable(root: Path) -> str:

@@ -11,7 +11,6 @@ fails if the name exists. The scheduler calls `raise_fence` before it starts an 
 library only, except `shard`, which handles tensors.
 """
 
-from outrider.deprecation import renamed_names
 from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
 from outrider.snapshots.fence import FenceRecord, check_fence, raise_fence, read_fence
 
@@ -24,10 +23,3 @@ __all__ = [
     "raise_fence",
     "read_fence",
 ]
-
-
-__getattr__ = renamed_names(
-    __name__,
-    newest_step="outrider.snapshots.restore:newest_step",
-    usable_sets="outrider.snapshots.restore:usable_sets",
-)

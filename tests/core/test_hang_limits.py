@@ -1,5 +1,7 @@
 """How long a stall may last follows from what its ranks do, and from the job's earlier pauses."""
 
+import os
+
 import pytest
 
 from detectors.core.witness.engine import Engine
@@ -67,7 +69,8 @@ def test_a_chosen_limit_holds_as_it_is(policy, limit, kind):
 
 def test_a_jobs_own_limit_holds_also_if_it_equals_the_default():
     job = PausingJob()
-    job.send("job", 1, limits={"train_s": 600})
+    job.attempt = 2
+    job.send("job", 2, limits={"train_s": 600})
     job.train(20)
     assert job.pause(HANGS["stopped"], 700) == 600
 
@@ -176,3 +179,30 @@ def test_a_pause_is_known_by_where_its_rank_has_waited_for_its_gpu_before_it_wor
     job.train(7)
     job.pause(PauseKind((waits,)), 40)
     assert not job.votes
+
+
+@pytest.mark.parametrize(
+    ("calls", "is_reported"),
+    [
+        ("threading.py:3:wait concurrent/futures/_base.py:4:result", (False, False)),
+        ("selectors.py:3:poll asyncio/runners.py:4:run", (False, False)),
+        ("subprocess.py:3:waitpid", (False, False)),
+        ("site-packages/any/client.py:3:get", (False, False)),
+        ("threading.py:3:acquire threading.py:4:join", (False, False)),
+        ("threading.py:3:wait queue.py:4:get", (True, True)),
+        ("/job/train.py:9:acquire", (True, True)),
+        ("/job/train.py:9:flock", (False, True)),
+    ],
+)
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_a_wait_after_work_is_reported_only_if_it_awaits_no_more(calls, is_reported, is_in_step):
+    frames = [os.path.join("/usr/lib/python3.15", call) for call in calls.split()]
+    samples = [PAUSES["save"].samples[0]] * 3 + [("idle", *frames, "/job/train.py:9:main")]
+    job = training()
+    assert job.pause(PauseKind(InOrder(samples), is_in_step=is_in_step), 150) is None
+    assert bool(job.votes) == is_reported[is_in_step]
+
+
+def test_an_idle_wait_after_a_long_save_has_the_full_limit_from_the_last_write():
+    samples = [PAUSES["save"].samples[0]] * 12 + [*HANGS["loader"].samples]
+    assert 1000 < training().pause(PauseKind(InOrder(samples)), 1800) < 1200

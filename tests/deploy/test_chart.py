@@ -221,7 +221,9 @@ def test_every_setting_of_the_scheduler_is_a_value() -> None:
 
 def test_chart_grants_rights_for_other_kinds_of_jobs() -> None:
     kinds = [{"group": "kubeflow.org", "resource": "mpijobs"}]
-    objects = render({"jobs": {"namespaces": ["training"], "otherKinds": kinds}})
+    objects = render(
+        {"site": {"mode": "act"}, "jobs": {"namespaces": ["training"], "otherKinds": kinds}}
+    )
     (role,) = [
         manifest
         for manifest in objects

@@ -13,7 +13,6 @@ from detectors.core.cluster.engine_memory import EngineMemory
 from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.rules.suspicions import SuspicionTable
 from outrider.config.policy import Policy
-from outrider.deprecation import warn_renamed
 from outrider.incidents import Evidence
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import Signal, StepPayload
@@ -156,28 +155,11 @@ class RuleContext:
     deadline: Deadline = field(default_factory=Deadline)
 
 
-_RENAMED_METHODS = {
-    "can_note_steps": "can_record_steps_fast_path",
-    "note_steps": "record_steps_fast_path",
-    "loss_is_spoiled": "loss_is_corrupted",
-}
-
-
 class Rule(Events):
     """One family of faults, judged for one witness."""
 
     #: Kinds of signals after which `job_stalled` is called again for jobs that are still stalled.
     explains_stalls: ClassVar[tuple[str, ...]] = ()
-
-    def __init_subclass__(cls) -> None:
-        """Keep calling the methods of a rule that has them under their names of release 0.2."""
-        super().__init_subclass__()
-        for old, new in _RENAMED_METHODS.items():
-            # It may come from a base class that is no rule.
-            nearest = next(vars(base) for base in cls.__mro__ if {old, new} & vars(base).keys())
-            if new not in nearest:
-                warn_renamed(f"{cls.__name__}.{old}", new)
-                setattr(cls, new, nearest[old])
 
     def __init__(self, context: RuleContext) -> None:
         self.cluster = context.cluster

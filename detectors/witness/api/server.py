@@ -39,7 +39,6 @@ from detectors.witness.status.fleet_coverage import FleetCoverage
 from detectors.witness.status.recent_state import RecentState
 from outrider.config.security import SecuritySection, Team, read_secrets
 from outrider.config.site import Config
-from outrider.deprecation import renamed_names
 from outrider.errors import OutriderError
 from outrider.fleet import Fleet
 from outrider.protocol.credentials import EVERY_NODE, NodeCredential, NodeKeys
@@ -693,6 +692,3 @@ def number(request: web.Request, name: str, default: float, low: float, high: fl
     if not low <= value <= high:
         raise Refusal(400, "query", f"{name} must be {low:g}..{high:g}")
     return value
-
-
-__getattr__ = renamed_names(__name__, Pages="HttpRoutes")

@@ -132,11 +132,6 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     step: StepLine | None = None
     entry: KnownMessage | None = None
 
-    @property
-    def what(self) -> str:
-        """The name that `kind` had in earlier releases."""
-        return self.kind
-
 
 #: The text of each named group that a pattern found.
 Groups = dict[str, str]
