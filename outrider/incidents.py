@@ -204,7 +204,7 @@ class VoteDetails(FaultDetails, kw_only=True, omit_defaults=True):
             vetoes.
         silence_group: the same for a group of nodes.
         replaces: keys of earlier votes that this one replaces.
-        job_keys: in the ledger, how the vote names a job -> the job's key.
+        job_keys: from a witness up to 0.5.0, how the vote names a job -> the job's key.
     """
 
     sure: bool = False

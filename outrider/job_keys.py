@@ -55,7 +55,7 @@ def may_be_same(key: str, other: str) -> bool:
 def short_forms(keys: Iterable[str]) -> dict[str, str]:
     """Return key -> the job's name if no other of these jobs has it, and else the key.
 
-    Stored tables use this form, because releases up to 0.3 look a job up by its name.
+    An incident's `standstills` and a witness's memory have this form.
     """
     names = {key: name_of(key) for key in keys}
     counts = Counter(names.values())

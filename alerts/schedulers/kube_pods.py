@@ -247,8 +247,5 @@ class JobPods:
             patch = {"metadata": {"uid": pod["metadata"]["uid"]}, "status": status}
             await self._api.patch_status(path, patch)
         except SchedulerError as error:
-            # A new pod has its name. Or the role is that of release 0.1.0, which is enough for a
-            # pod that no finalizer holds.
-            is_new = error.code == "refused" and "uid" in error.reason
-            if not is_new and (error.code != "unauthorised" or pod["metadata"].get("finalizers")):
+            if error.code != "refused" or "uid" not in error.reason:  # else a new pod has its name
                 raise

@@ -414,7 +414,7 @@ class KubernetesScheduler(KubeNodes):
             await write_map(self._api, owner, job, data)
 
     def _namespaces_of(self, order: Data) -> Sequence[str]:
-        """Return where an order's job may be. An agent of an earlier release does not report it."""
+        """Return where an order's job may be: in any namespace, if the order names none."""
         return [order.namespace] if order.namespace else self._target.namespaces
 
     async def _pods(

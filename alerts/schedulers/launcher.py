@@ -68,13 +68,12 @@ class LauncherRestarts:
         environment = order.environment | {"OUTRIDER_ATTEMPT": str(start + 1)}
         data = msgspec.structs.replace(order, attempt=start, environment=environment)
         body = msgspec.json.encode(msgspec.structs.replace(message, data=data)).decode()
-        for_scheduler = msgspec.structs.replace(row, body=body)
-        if not known.is_addressed(order):
-            return for_scheduler
+        placement = order.placement or Placement()
+        if not placement.in_allocation:
+            return msgspec.structs.replace(row, body=body)
         if not known.is_after(order):
             if refusal := await refuse_unfit_spares(self._check, order):
                 return refusal
-            placement = order.placement or Placement()
             if await self._is_unsaved(row, order):
                 placement = msgspec.structs.replace(placement, graceful=True)
                 order = msgspec.structs.replace(order, placement=placement)
@@ -88,8 +87,7 @@ class LauncherRestarts:
 
             await repeat(is_answered)
             if not (known := seen[0]).is_after(order):
-                # A leader up to 0.3 would give no further order.
-                return _no_start(seconds) if placement.in_allocation else for_scheduler
+                return _no_start(seconds)
         return Attempt(
             outcome="accepted",
             reason=f"attempt {known.attempt} started in the job's allocation",
@@ -169,15 +167,6 @@ class LedgerJob:
     spares: tuple[str, ...]
     launcher: bool
     fence: int = 0
-
-    def is_addressed(self, order: Data) -> bool:
-        """Return whether an order is for the launchers. That of a leader up to 0.3 does not say."""
-        placement = order.placement or Placement()
-        if placement.in_allocation is not None:
-            return placement.in_allocation
-        left = set(_left_nodes(order))
-        spares = set(self.spares).difference(left, placement.avoided)
-        return len(left & set(self.nodes)) <= len(spares)
 
     def is_after(self, order: Data) -> bool:
         """Return whether a later attempt runs, without the nodes that the order leaves."""

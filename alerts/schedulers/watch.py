@@ -34,7 +34,7 @@ from detectors.ledger.protocol import SCHEDULER_VIEW, SCHEDULERS, Control, Ledge
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
 from outrider.incidents import WITHOUT_RANKS, JobCondition, Lifecycle, Turn
-from outrider.job_keys import by_key, by_name, id_of, job_key, name_of
+from outrider.job_keys import by_key, id_of, job_key, name_of
 
 #: Interval of the questions about jobs, seconds.
 POLL_SECONDS: Final = 5.0
@@ -350,7 +350,7 @@ class SchedulerWatch:
         )
         if not outage:
             await self._without_ranks.read(scheduler, max(LEFT_JOBS_MIN, JOBS_MAX - len(keys)))
-        return by_name(found)
+        return found
 
     def _is_news(self, key: str, condition: JobCondition, job: ScheduledJob) -> bool:
         """Return whether an answer says more about a job than its ranks do."""

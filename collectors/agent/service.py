@@ -32,7 +32,7 @@ from collectors.agent.uplink.order_filter import OrderFilter
 from collectors.agent.uplink.outgoing import OutgoingSignals
 from collectors.agent.uplink.pod_jobs import PodJobLookup
 from collectors.agent.uplink.spool import CHECK_SECONDS, Spool
-from collectors.agent.uplink.transport import WitnessLink, all_read_summaries
+from collectors.agent.uplink.transport import WitnessLink
 from collectors.runtime.discovery import DiscoveredCollectors, make_context
 from collectors.runtime.memory import release_free_memory
 from collectors.runtime.types import FoundRank, RankUpdate
@@ -178,7 +178,6 @@ class Agent:
         ]
         self.outgoing = OutgoingSignals(
             lambda signal: self.spool.add(signal, wake=False),
-            lambda: all_read_summaries(self.links),
             policy.gpu_slow_ratio,
         )
         self.heartbeats = HeartbeatSender(

@@ -50,7 +50,7 @@ _detail_decoder = msgspec.json.Decoder(ResultDetail)
 
 # --- votes ---
 
-#: A witness's view is stored in the form of a vote, which earlier versions read.
+#: A witness's view is stored in the form of a vote.
 _VIEW_AS_VOTE: Final[dict[str, object]] = {
     "verdict": "clear",
     "fault": "monitor.witness_lost",
@@ -683,7 +683,7 @@ def _row(found: tuple[Any, ...]) -> OutboxRow:
 
 # --- orders ---
 
-#: Node of the row of an order for several nodes. Earlier versions do not read such a row.
+#: Node of the row of an order for several nodes.
 SHARED: Final = ""
 
 

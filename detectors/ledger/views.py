@@ -314,7 +314,7 @@ class NodeStatus(NodeCondition, frozen=True, omit_defaults=True):
     """A node that is not simply in service, with what brings it back."""
 
     advice: str = ""
-    #: `drain` or `quarantine`; empty: neither was ordered, or the witness is of release 0.4.
+    #: `drain` or `quarantine`; empty: neither was ordered.
     action: str = ""
 
 
@@ -526,7 +526,7 @@ class CouncilView(msgspec.Struct):
     """The fields of the leader's state that status and console show."""
 
     recovery: _Recovery = msgspec.field(default_factory=_Recovery)
-    #: A leader up to 0.3 stores a list.
+    #: A state before version 5 has a list.
     incidents: dict[str, _Incident] | list[_Incident] = {}
     node_faults: dict[str, list[str]] = {}
     standstills: dict[str, _JobOutage] = {}
@@ -544,17 +544,12 @@ class CouncilView(msgspec.Struct):
         self.standstills = by_key(
             self.standstills, lambda outage: outage.incarnation.rpartition("/")[0]
         )
-        # A leader up to 0.3 has no table of nodes.
+        # A state before version 5 has no table of nodes.
         for node in self.recovery.safety.unfit_spares:
             self.nodes.setdefault(node, NodeCondition(ServiceState.NO_NEW_JOBS, "failed its check"))
         for node, incident in (self.recovery.drained | self.recovery.quarantined).items():
             row = NodeCondition(ServiceState.BROKEN, incident=incident, removal=Removal.DONE)
             self.nodes.setdefault(node, row)
-
-    @property
-    def has_job_keys(self) -> bool:
-        """Whether the leader takes the key of a job in a command; one up to 0.3 takes its name."""
-        return self.version >= 5
 
     def suspected_silences(self) -> set[str]:
         """Return the incidents of silent nodes that are not decided yet."""
@@ -587,11 +582,11 @@ class CouncilView(msgspec.Struct):
 
     @property
     def has_job_controller(self) -> bool:
-        """Whether the leader stores the conditions of jobs; one of an earlier release does not."""
+        """Whether the state has the conditions of jobs, as it does from version 4."""
         return self.version >= 4
 
     def condition_of(self, job: str) -> JobCondition | None:
-        """Return a job's condition. A leader up to 0.4 has none of a job that needs nothing."""
+        """Return a job's condition. Before version 6, a job that needs nothing has none."""
         record = self.jobs.get(job)
         return (record and record.condition) or self.conditions.get(job)
 

@@ -84,7 +84,7 @@ def _order(
     job = body["job"]
     before = _commanded(client).keys()
     accepted = client.post(f"/v1/{command}", body) or {}
-    # The witness has found the job that is meant. Up to 0.3 it knows only names.
+    # The witness has found the job that is meant.
     meant = {accepted.get("id") or accepted.get("target") or job, job}
     # The command expires after `RESTART_SECONDS`, so it cannot be carried out after this loop.
     for _ in range(round(RESTART_SECONDS / POLL_SECONDS) + 4):

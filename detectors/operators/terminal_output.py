@@ -29,7 +29,6 @@ from outrider.maintenance import split_key
 from outrider.node_conditions import (
     REPAIRS,
     Removal,
-    ServiceState,
     node_advice,
     state_word,
 )
@@ -144,7 +143,7 @@ def print_status(status: StatusView) -> None:
 
 
 def health_texts(health: SiteHealth | None) -> list[Text]:
-    """Return the verdict, and a line for each finding; nothing for a witness up to 0.3."""
+    """Return the verdict, and a line for each finding; nothing without a verdict."""
     if health is None:
         return []
     return [
@@ -173,9 +172,9 @@ def print_coverage(coverage: Coverage | None) -> None:
 
 
 def coverage_texts(coverage: Coverage | None) -> list[Text]:
-    """Return one line on what is watched, and one for each gap; None: an older witness."""
+    """Return one line on what is watched, and one for each gap; None: it is unknown."""
     if coverage is None:
-        return [Text("coverage: unknown to this version of the witness", style="dim")]
+        return [Text("coverage: unknown", style="dim")]
     headline = plain(f"coverage: {coverage.headline()}")
     return [
         Text(headline, style="green" if coverage.is_complete else "bold red"),
@@ -212,14 +211,8 @@ def _training_text(jobs: Sequence[JobStatus]) -> Text:
 
 def node_texts(status: StatusView) -> list[Text]:
     """Return the nodes that are not simply in service, a line for each state and cause."""
-    rows = {  # all that a witness up to 0.3 reports
-        node: NodeStatus(
-            ServiceState.BROKEN, cause.fault, cause.incident, cause.repair, Removal.DONE
-        )
-        for node, cause in status.out_of_service.items()
-    }
     alike: dict[NodeStatus, list[str]] = {}
-    for node, row in (rows | status.node_states).items():
+    for node, row in status.node_states.items():
         if row.incident or node not in status.maintenance:
             alike.setdefault(replace(row, advice=""), []).append(node)
     lines = []
@@ -249,7 +242,7 @@ def _saving_text(costs: SavingCosts) -> str:
 
 
 def _job_state(line: JobStatus) -> str:
-    """Return a job's state; if unknown, since when. Witnesses of older versions omit it."""
+    """Return a job's state; if unknown, since when."""
     if line.lifecycle == "running":
         return "running, steps not reported"
     if (state := line.lifecycle or line.state) != "unknown":

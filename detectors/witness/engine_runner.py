@@ -14,7 +14,6 @@ from typing import Protocol
 import msgspec
 import structlog
 
-from detectors.core.cluster.stored_votes import to_stored
 from detectors.core.cluster.table_quotas import job_capacity
 from detectors.ledger.protocol import (
     Control,
@@ -586,8 +585,6 @@ class EngineRunner:
         is_over = signal.data.get("over")
         seconds = OVER_SECONDS if is_over else None
         for entry in self._entries.ending(key) if is_over else [self._entries.claim(key)]:
-            if is_over and id_of(key):  # a leader up to 0.3 would end any job with its name
-                signal = msgspec.structs.replace(signal, job=entry)
             await self._ledger.put_control(
                 Control(kind="job", key=entry, body=encode_body(signal), seconds_left=seconds)
             )
@@ -634,7 +631,7 @@ class EngineRunner:
         if len(self._votes) >= WAITING_MAX:
             self.dropped += 1
             return
-        self._votes[vote.key, vote.witness] = to_stored(vote)
+        self._votes[vote.key, vote.witness] = vote
         if isinstance(vote, WitnessView):
             self.verdicts["clear"] += 1  # as `outrider_votes_total` always counted them
             return

@@ -572,7 +572,7 @@ class Witness:
         for signal in self._scheduler_stops.signals(controls, now, self.clock.wall()):
             self._on_signal(signal)
         self.coverage.maintained = self._scheduler_stops.maintained
-        # A leader up to 0.3 names the job without its id.
+        # A job that was submitted again has another id, and gets the spares of its name.
         self.rights.assigned = {
             key: assigned.get(key, assigned[job.job])
             for key, job in self.engine.jobs.items()

@@ -45,7 +45,7 @@ from outrider.config.fleet import FleetSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.site import Config
 from outrider.config.targets import Target
-from outrider.protocol.wire import FORMAT, Heartbeat, Order
+from outrider.protocol.wire import Heartbeat, Order
 from outrider.signals import Signal, encode_batch
 
 __all__ = [
@@ -190,7 +190,7 @@ class VirtualSite:
         service = self._witnesses.get(witness)
         if service is None or self._processes[witness].killed:
             return None
-        poll = service.order_board.poll(node, after, ORDER_WAIT_SECONDS, FORMAT)
+        poll = service.order_board.poll(node, after, ORDER_WAIT_SECONDS)
         request = self._processes[witness].spawn(poll)
         await asyncio.wait([request])
         if request.cancelled() or isinstance(request.exception(), LedgerError):

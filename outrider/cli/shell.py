@@ -99,9 +99,8 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "check-nodes": "Test idle GPUs and links; name the bad nodes",
     },
     "Set up": {
-        "up": "Run witnesses, console, alerts on one machine",
+        "up, agent, witness": "Run a site on one machine; an agent; a witness",
         "config, topology": "Write or check settings; show networks",
-        "agent, witness": "Run the agent of a node; run a witness",
         "enroll, deliver": "Issue node credentials; send webhooks, alerts",
         "doctor, test": "Check this node's settings; send a test alert",
         "generate, plan": "Write rules, dashboards; compute MTBF, spares",
@@ -111,7 +110,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "drill": "Break a real job, and check that it recovers",
     },
 }
-#: What `outrider generate` writes. Each also works as a command without `generate`.
+#: What `outrider generate` writes. They are registered like the other commands.
 GENERATORS: Final[dict[str, str]] = {
     "rules": "Prometheus rules and the Alertmanager configuration",
     "dashboards": "Grafana dashboards, as files or sent to a server",
@@ -121,18 +120,15 @@ GENERATORS: Final[dict[str, str]] = {
     "reference": "The references of commands, metrics and configuration keys",
     "man": "A manual page for each command",
 }
-#: Commands that work but are not in the help: old names, and tools for troubleshooting.
-HIDDEN: Final = frozenset(
-    {
-        *GENERATORS,
-        "audit",
-        "explain-incident",
-        "export",
-        "in-cluster",
-        "journal",
-        "outbox",
-        "would-have",
-    }
+#: Commands for troubleshooting and for the chart, which the help lists without a description.
+MORE: Final = (
+    "audit",
+    "explain-incident",
+    "export",
+    "in-cluster",
+    "journal",
+    "outbox",
+    "would-have",
 )
 #: Heading of commands that other packages register.
 OTHER: Final = "Other"
@@ -216,11 +212,13 @@ class MainGroup(SuggestingGroup):
     """The group of all commands: its own, and those registered as entry points."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names of all commands, hidden ones included."""
-        return sorted({*super().list_commands(ctx), *find_entry_points()})
+        """Return the names of all commands."""
+        return sorted({*super().list_commands(ctx), *find_entry_points()} - GENERATORS.keys())
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a command by name."""
+        if cmd_name in GENERATORS:
+            return None
         return super().get_command(ctx, cmd_name) or load_command(cmd_name)
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -239,10 +237,11 @@ class MainGroup(SuggestingGroup):
         names_width = max(len(names) for _, names, _ in rows)
         for group, names, text in rows:
             formatter.write(f"{group:{group_width}}  {names:{names_width}}  {text}\n")
+        formatter.write(f"More: {', '.join(MORE)}\n")
 
     def _groups(self, ctx: click.Context) -> dict[str, dict[str, str]]:
         grouped = {name for names in GROUPS.values() for line in names for name in line.split(", ")}
-        other = [name for name in self.list_commands(ctx) if name not in grouped | HIDDEN]
+        other = [name for name in self.list_commands(ctx) if name not in {*grouped, *MORE}]
         if not other:
             return GROUPS
         return {**GROUPS, OTHER: {name: self._short_help(ctx, name) for name in other}}

@@ -24,7 +24,7 @@ from outrider import __version__
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook
 from outrider.catalogue.faults import response_name
-from outrider.cli.shell import GENERATORS, outrider
+from outrider.cli.shell import outrider
 from outrider.config.paths import path_kind
 from outrider.config.site import section_types
 from outrider.errors import InputError
@@ -311,8 +311,7 @@ def all_commands(context: click.Context | None = None) -> Iterator[CommandHelp]:
     )
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
-            is_alias = command is outrider and name in GENERATORS
-            if not is_alias and (inner := command.get_command(context, name)) is not None:
+            if (inner := command.get_command(context, name)) is not None:
                 yield from all_commands(click.Context(inner, context, name))
 
 

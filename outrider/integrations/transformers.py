@@ -210,7 +210,7 @@ def _may_be_same_job(name: str, other: str) -> bool:
         r"\d+" if part.isdecimal() and part in given else re.escape(part)
         for part in re.split(r"(\d+)", name)
     )
-    # The batch scripts of release 0.2.0 named each task of an array that continues one run.
+    # A checkpoint of release 0.2.0 has the number of an array's task in its job's name.
     task = r"(-\d+)?" if "SLURM_ARRAY_TASK_ID" in os.environ else ""
     return re.fullmatch(pattern + task, other) is not None
 

@@ -141,7 +141,6 @@ class AgentLink:
         return description_line(
             *self._described,
             self._batch_host,
-            is_short=self._answer.parts,
             nodes_min=self._nodes_min,
             requests_nodes=self._requests_nodes,
             fast_start=self.is_fast_start,
@@ -150,8 +149,7 @@ class AgentLink:
     def report_restart(self, job: str, start: Start, phases: RestartPhases) -> None:
         """Report where the time until an attempt's first step went."""
         report = RestartReport(job=job, launch=start.launch, attempt=start.attempt, phases=phases)
-        if self._answer.phases:
-            self.send(encode(ClientLine(restarted=report)))
+        self.send(encode(ClientLine(restarted=report)))
 
     def send(self, line: bytes) -> None:
         """Send a line now, or when the agent is back."""
@@ -256,18 +254,11 @@ def description_line(
     start: Start,
     batch_host: str,
     *,
-    is_short: bool,
     nodes_min: int = 0,
     requests_nodes: bool = False,
     fast_start: bool = False,
 ) -> bytes:
-    """Return the line that describes an attempt: the place of every rank that `start` names.
-
-    Args:
-        is_short: the agent reads the forms for large jobs. If not, only deputies describe the job.
-    """
-    if start.is_part and not is_short:
-        return b""
+    """Return the line that describes an attempt: the place of every rank that `start` names."""
     describe = functools.partial(
         JobDescription,
         job=job,
@@ -287,7 +278,7 @@ def description_line(
     if start.is_part:
         members = [(start.first_rank(0) + gpu, gpu) for gpu in range(start.ranks[0])]
         description = describe(members=members, world=start.world)
-    elif is_short and len(nodes) > DEPUTIES:
+    elif len(nodes) > DEPUTIES:
         description = describe(nodes=nodes, owner=owner)
     else:
         slots = [(node, gpu) for node, count in nodes for gpu in range(count)]

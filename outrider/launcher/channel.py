@@ -16,10 +16,10 @@ from outrider.launcher.handshake import (
 from outrider.launcher.job_secrets import SECRET_VARIABLE, JobSecrets
 from outrider.launcher.messages import Refused, encode
 
-#: What a launcher of an earlier release is sent in place of a challenge. It prints that and ends.
+#: What a launcher without a secret is sent in place of a challenge. It prints that and ends.
 REFUSAL: Final = Refused(
-    reason="the launchers of this job need a secret, and this one offers none: run the same "
-    f"release on all nodes, or set {SECRET_VARIABLE}=none for all, which leaves the job unprotected"
+    reason="the launchers of this job need a secret, and this one offers none: give "
+    f"{SECRET_VARIABLE} the same value on all nodes; none leaves the job unprotected"
 )
 
 
@@ -27,8 +27,8 @@ class AuthenticatedChannel:
     """Sends and receives lines, after `authenticate` or `accept`.
 
     Args:
-        secrets: None: the job has none, and speaks as launchers of earlier releases do. That is
-            this launcher's own setting; nothing that a peer sends changes it.
+        secrets: None: the job has none, and makes no handshake. That is this launcher's own
+            setting; nothing that a peer sends changes it.
     """
 
     def __init__(

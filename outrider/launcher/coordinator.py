@@ -408,8 +408,7 @@ class Coordinator:
             node = self.nodes[name]
             node.running = layout.attempt
             node.finished.clear()
-            takes_part = node.join.takes_parts and name not in deputies
-            self._outgoing.append((name, part if takes_part else start))
+            self._outgoing.append((name, start if name in deputies else part))
         self._unfinished = sum(layout.ranks)
         self._writing_t = -math.inf
         self._drained.clear()
@@ -1043,12 +1042,9 @@ class Coordinator:
                 node.part = None
                 self._outgoing.append((name, self.layout))
                 continue
-            # A launcher of an earlier release reports these spares as those of the job.
-            reports_spares = node.running and not node.join.takes_parts
-            own = replace(part, spares=self.layout.spares) if reports_spares else part
-            if own != node.part:
-                node.part = own
-                self._outgoing.append((name, own))
+            if part != node.part:
+                node.part = part
+                self._outgoing.append((name, part))
 
     def _enter(self, phase: Phase, now: float) -> None:
         self.phase = phase

@@ -350,11 +350,7 @@ class CoordinatorLink:
                 failures.add(launcher, error, time.monotonic())
                 seconds = self._options.plan.node_seconds
             except AuthenticationError:
-                # A spare's script has the job's setting, unless a launcher of an earlier release
-                # wrote it. Such a job has no secret.
-                if not self._options.secret_file and await send_once(launcher, Ping(), None):
-                    self._secrets = None
-                    return launcher
+                pass  # another program, or the launcher of another job
             if time.monotonic() > began + seconds:
                 break
             await asyncio.sleep(RETRY_SECONDS)
@@ -486,7 +482,7 @@ class CoordinatorLink:
                 self._has_refused = True
                 self._log(
                     f"refused a connection from {channel.peer[0]} without the job's secret: a "
-                    "launcher of an earlier release, or another program"
+                    "launcher that has none, or another program"
                 )
             raise
         finally:

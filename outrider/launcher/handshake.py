@@ -51,7 +51,7 @@ class AuthenticationError(Exception):
 
 
 class OtherProtocolError(AuthenticationError):
-    """The peer does not take part in the handshake, like a launcher of an earlier release."""
+    """The peer does not take part in the handshake, like a launcher without a secret."""
 
 
 class OtherJobError(AuthenticationError):

@@ -213,4 +213,4 @@ def secrets_of_site(agent: str, job: str) -> tuple[bytes, ...]:
         return answer.secrets
     if answer.pending:
         raise TimeoutError("no witness has answered its agent yet")
-    raise OSError(answer.error or "its agent or its witnesses are of an earlier release")
+    raise OSError(answer.error or "its agent has no secret for it")

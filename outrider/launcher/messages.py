@@ -45,7 +45,6 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
         attempt: the attempt whose ranks run here; 0: none.
         site_acts: the node's agent belongs to a site that restarts jobs by itself.
         is_new: this launcher has just started, or the site has just released its node.
-        takes_parts: it accepts that a `Start` or a `Layout` may lack the other nodes.
         wait_seconds, node_failure_seconds: these settings of its site; None: it has none.
         is_quarantined: its scheduler has started it on a node that the site has quarantined.
         is_broken: as `Ping.broken`, which keeps it up to date.
@@ -64,7 +63,6 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
     attempt: int = 0
     site_acts: bool = False
     is_new: bool = False
-    takes_parts: bool = False
     wait_seconds: float | None = None
     node_failure_seconds: float | None = None
     is_quarantined: bool = False
@@ -148,7 +146,7 @@ class RestartOrder(_Message, tag="restart", frozen=True, kw_only=True):
         fence: the cluster's fencing number; an older order is ignored.
         without: nodes that must not take part in the next attempt.
         discard_copies: the next attempt must not resume from the newest state.
-        placement: the rest of the decision; None: the site or the agent is of an earlier release.
+        placement: the rest of the decision; None: the order has none.
     """
 
     attempt: int

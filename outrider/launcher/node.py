@@ -261,7 +261,6 @@ class Launcher:
                 attempt=attempt,
                 site_acts=self._agent is not None and self._agent.site_acts,
                 is_new=self._link.is_new,
-                takes_parts=True,
                 wait_seconds=site.wait_seconds if site else None,
                 node_failure_seconds=site.node_failure_seconds if site else None,
                 is_quarantined=self._agent is not None and self._agent.is_quarantined,

@@ -21,8 +21,7 @@ TAG_BYTES: Final = 16
 #: A longer datagram is never a heartbeat: name and boot id take up to 128 bytes each, the numbers
 #: less than 40.
 HEARTBEAT_BYTES_MAX: Final = 512
-#: `lag_s` of the last heartbeat of an agent that is being stopped. Witnesses up to 0.3 would reject
-#: a heartbeat with another field.
+#: `lag_s` of the last heartbeat of an agent that is being stopped.
 STOPPING_LAG: Final = -1.0
 #: Before a heartbeat, makes it a trial: a witness verifies it, but takes it for no sign of life.
 TRIAL_PREFIX: Final = b"trial:"
@@ -45,9 +44,9 @@ NODE_HEADER: Final = "Outrider-Node"
 #: HTTP header of a signal batch: the boot id that the clock of `SENT_HEADER` belongs to.
 BOOT_HEADER: Final = "Outrider-Boot"
 #: Format of signals and orders. 2 adds what large jobs need: ranges of ranks in orders, and one
-#: signal for the steps of a node's ranks. Each side uses it only with a peer that has named it.
+#: signal for the steps of a node's ranks. Peers of 0.5.0 use it only if the other side names it.
 FORMAT: Final = 2
-#: HTTP header of a witness's acknowledgement: the format that it reads; absent: 1.
+#: HTTP header of a witness's acknowledgement: the format that it reads.
 FORMAT_HEADER: Final = "Outrider-Format"
 #: Errors that decoding untrusted bytes may raise. Input that is nested a thousand levels deep
 #: raises RecursionError, in unused fields too.
@@ -106,7 +105,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         unwanted: those of `suspects` that have not failed first: they are drained, maintained, or
             broken and still in service. Also those of `avoided` that an operator has the ranks
             leave: once they have left, such a node is the last choice.
-        in_allocation: whether the launchers carry the order out; None from a site before 0.4.
+        in_allocation: whether the launchers carry the order out; None: the order does not say.
         shrinks: no node is to be had, so the job continues with fewer at once.
         has_launchers: they outlive the nodes that the job leaves, and take in new ones. So a
             scheduler that can replace single nodes need not end the others.
@@ -217,9 +216,7 @@ _order_decoder = msgspec.json.Decoder(list[Order])
 
 def pack_heartbeat(beat: Heartbeat, keys: tuple[bytes, ...]) -> bytes:
     """Return a datagram, signed with the first of `keys` (16 to 32 bytes each)."""
-    fields = msgspec.structs.astuple(beat)
-    # Without a generation it has the form that earlier witnesses read.
-    body = _heartbeat_encoder.encode(fields if beat.generation else fields[:-1])
+    body = _heartbeat_encoder.encode(beat)
     return body + blake2s(body, key=keys[0], digest_size=TAG_BYTES).digest()
 
 

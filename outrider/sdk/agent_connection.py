@@ -73,7 +73,6 @@ class AgentFiles:
         rerun: the site's order for this attempt.
         gone: why the agent has no copies of the last attempt any more (`area.WhyGone`).
         may_serve: the agent may have copies of this job for other nodes to fetch.
-        reads_node_files: the agent knows the format of `outrider.snapshots.node_files`.
         is_reserving: `copy` must not be used until the agent sends the files again.
     """
 
@@ -89,7 +88,6 @@ class AgentFiles:
     rerun: RerunOrder | None = None
     gone: str = ""
     may_serve: bool = True
-    reads_node_files: bool = False
     is_reserving: bool = False
 
 
@@ -285,17 +283,14 @@ class AgentConnection:
             self._socket.close()
             self._connect()
             return
-        # An agent of the first release passes no descriptors.
-        paths = (answer.progress, answer.copy, answer.previous)
-        files: list[SharedFile] = [*self._passed, *paths[len(self._passed) :]]
-        progress, copy, previous = files
+        progress, copy, *previous = self._passed
         self._on_files(
             AgentFiles(
                 progress,
                 copy,
                 answer.node,
                 (_inode(progress), _inode(copy)),
-                previous,
+                previous[0] if previous else "",
                 rack=answer.rack,
                 copies_at=answer.copies_at,
                 partners=answer.partners,
@@ -303,7 +298,6 @@ class AgentConnection:
                 rerun=answer.replay,
                 gone=answer.gone,
                 may_serve=answer.serves,
-                reads_node_files=answer.node_files,
                 is_reserving=answer.reserving,
             )
         )
@@ -352,8 +346,7 @@ def _inode(file: SharedFile) -> tuple[int, int]:
 class EarlyAgentQuery(contextlib.ExitStack):
     """Asks the agent for the last attempt's copies before there is a run. For the training thread.
 
-    The copy area stays open until the context ends: an agent of release 0.3.0 removes it when the
-    run announces itself.
+    The copy area stays open until the context ends: the run may restore from it.
     """
 
     def __init__(self, identity: RankIdentity) -> None:

@@ -297,8 +297,6 @@ class RankParts:
             job=identity.job,
             fence=identity.fence,
             slots=identity.node_slots,
-            # An agent completes snapshots when it writes the copy of a lost rank.
-            is_readable=lambda: identity.agent is None or self.watching.side.agent_reads_node_files,
             has_lost_state=lambda: self._context.lost_slot() is not None,
         )
 

@@ -147,7 +147,6 @@ class Redundancy:
             always_copy=self._options.always_copy or self._changes_in_parts(),
             drawn=self._drawn,
             described=self._described,
-            reads_node_files=self._node_files is not None and self._node_files.is_readable(),
         )
 
     def _changes_in_parts(self) -> bool:

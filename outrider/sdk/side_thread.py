@@ -188,12 +188,6 @@ class SideThread:
         files = self._files
         return files is not None and files.wants_metrics
 
-    @property
-    def agent_reads_node_files(self) -> bool:
-        """Whether the agent has answered, and is of a release that reads node files."""
-        files = self._files
-        return files is not None and files.reads_node_files
-
     def notify_metrics(self, step: int, **data: Any) -> None:
         """Send the agent the metrics around a step. For any thread."""
         if self._connection is not None:

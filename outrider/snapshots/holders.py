@@ -24,7 +24,7 @@ HOLDERS: Final = "holders"
 #: The same, but kept for the next attempt, which finds the copies in memory by it.
 LAST_HOLDERS: Final = "last-holders"
 #: Format 1 is one JSON object, in a file whose name ends with `.json`; 2 has no second partners,
-#: 3 lacks `reads_node_files`, and 4 `partner_slots`.
+#: and 3 and 4 lack `partner_slots`.
 _FORMAT: Final = 5
 
 
@@ -66,7 +66,6 @@ class Holders:
         copies_key: secret of this attempt, for which they do so. Those who can read it can read the
             job's snapshots too.
         schedule: of periodic snapshots whose interval is in seconds.
-        reads_node_files: the agents of all ranks do (`outrider.snapshots.node_files`).
         why_fixed_size: why the job cannot continue on another number of ranks. It is not in the
             file, because only the launchers need it (`outrider.snapshots.fixed_size`).
     """
@@ -85,7 +84,6 @@ class Holders:
     homes: Mapping[int, str] = field(default_factory=dict)
     copies_key: str = ""
     schedule: SnapshotSchedule = field(default_factory=SnapshotSchedule)
-    reads_node_files: bool = False
     why_fixed_size: str = ""
 
     @property
@@ -127,7 +125,6 @@ def write_holders(job_folder: Path, holders: Holders) -> None:
         "rows": len(holders.nodes),
         "copies_key": holders.copies_key,
         "schedule": holders.schedule,
-        "reads_node_files": holders.reads_node_files,
     }
     rows = (
         _Row(
@@ -182,7 +179,6 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
             homes=_without_none((at, row.home) for at, row in rows.items()),
             copies_key=head["copies_key"],
             schedule=SnapshotSchedule(*head["schedule"]),
-            reads_node_files=head.get("reads_node_files", False),
         )
     except OSError, ValueError, KeyError, TypeError, AttributeError:
         return Holders()

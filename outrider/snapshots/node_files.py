@@ -133,7 +133,6 @@ class NodeFiles:
 
     Attributes:
         slots: of the job's ranks on this node.
-        is_readable: returns whether everything that reads the job's folder knows node files.
         has_lost_state: returns whether a rank's state is lost. The others then give up their
             snapshots, so none of them is waited for.
     """
@@ -142,7 +141,6 @@ class NodeFiles:
     job: str
     fence: int
     slots: range
-    is_readable: Callable[[], bool] = lambda: True
     has_lost_state: Callable[[], bool] = lambda: False
 
     def replacer(self, batch: Batch) -> Replace:
@@ -174,11 +172,7 @@ class NodeFiles:
             check_fence(self.root, self.job, self.fence)
             for path in found:
                 path.parent.mkdir(parents=True, exist_ok=True)
-            if self.is_readable():
-                _replace_all(found)
-            else:
-                for path, content in found.items():
-                    files.replace(path, content)
+            _replace_all(found)
 
     def _write(
         self,
@@ -191,7 +185,7 @@ class NodeFiles:
         name = str(path.relative_to(folder))
         found = {name: content}
         slots = {slot for slot in self.slots if batch.slots is None or slot in batch.slots}
-        if len(slots) < 2 or not self.is_readable():
+        if len(slots) < 2:
             store({path: content})
             return
 

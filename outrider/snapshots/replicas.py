@@ -79,7 +79,6 @@ class RankInfo(NamedTuple):
         send_every: how often its node could send a copy to another.
         partners: to how many nodes its agent sends a copy.
         described: its state at the recorded steps (`outrider.snapshots.fixed_size`).
-        reads_node_files: its agent does, or it has none (`outrider.snapshots.node_files`).
     """
 
     node: str = ""
@@ -92,7 +91,6 @@ class RankInfo(NamedTuple):
     send_every: int = 1
     partners: int = 1
     described: Mapping[int, Description] = frozendict()
-    reads_node_files: bool = False
 
 
 NO_INFO: Final = RankInfo()
@@ -197,7 +195,6 @@ def _read(path: Path) -> RankRecords:
                 send_every=int(table.get("send_every", 1)),
                 partners=int(table.get("partners", 1)),
                 described={int(at): dict(own) for at, own in table.get("described", {}).items()},
-                reads_node_files=bool(table.get("reads_node_files")),
             ),
         )
     except OSError, ValueError, KeyError, TypeError, AttributeError:
@@ -278,7 +275,6 @@ def compare(job_folder: Path, world: int) -> Holders:
         second_partners=second,
         second_partner_addresses=keepers(second),
         partner_slots=tuple(partner_slots(of) for of in (partners, second) if of),
-        reads_node_files=all(member.info.reads_node_files for member in found),
         homes=homes if has_rows else {},
     )
 

@@ -141,11 +141,6 @@ def write_rollbacks(folder: Path, entries: Iterable[Rollback]) -> None:
     _write(first_run_of(folder)[0], Rollbacks(entries=tuple(entries)).to_json())
 
 
-def request_in_format_1(folder: Path, step: int) -> None:
-    """Write a rollback that release 0.3.0 carries out, and this one too. Raises OSError."""
-    _write(folder, (json.dumps({"format": 1, "step": step, "is_done": False}) + "\n").encode())
-
-
 def _read(folder: Path) -> list[Rollback]:
     return _FILE.read(folder / NAME, lambda table: _to_rollbacks(table, folder)) or []
 

@@ -16,7 +16,7 @@ from collectors.agent.uplink.transport import Headers
 from outrider.config.witness import Member
 from outrider.launcher.handshake import ClientHandshake, Session
 from outrider.launcher.messages import FromLauncher, ToLauncher, decode_to_launcher, encode
-from outrider.protocol.wire import FORMAT_HEADER, Order, decode_orders
+from outrider.protocol.wire import Order, decode_orders
 
 #: All connections read into this: asyncio would allocate 256 kB for each read.
 _BUFFER: Final = memoryview(bytearray(1 << 16))
@@ -159,7 +159,6 @@ class SignalConnection(_WitnessConnection):
         self, source: str, member: Member, headers: Headers, counts: Counter[str], spool: Spool
     ) -> None:
         super().__init__(source, member, headers, counts)
-        self.reads_summaries = False
         self._spool = spool
         self._last = 0
         self._awaited = 0
@@ -197,7 +196,6 @@ class SignalConnection(_WitnessConnection):
         self.send()
 
     def _on_answer(self, head: bytes, body: bytes) -> None:
-        self.reads_summaries = FORMAT_HEADER.encode() in head
         self._spool.acknowledge(self._name, self._last)
         self.send()
 

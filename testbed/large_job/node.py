@@ -123,7 +123,6 @@ class LargeJobNode:
         )
         self._outgoing = OutgoingSignals(
             self._send,
-            lambda: all(sender.reads_summaries for sender in self.senders),
             Policy().gpu_slow_ratio,
         )
         self._manager = RankManager(
@@ -288,14 +287,13 @@ class LargeJobNode:
             attempt=self.attempt,
             site_acts=True,
             is_new=self._start is None,
-            takes_parts=True,
         )
         self.launcher.send(join)
 
     def _on_message(self, message: messages.ToLauncher) -> None:
         if isinstance(message, messages.Start):
             self._start = message
-            self._on_line(description_line(JOB, message, "", is_short=True))
+            self._on_line(description_line(JOB, message, ""))
             first = message.first_rank(message.slots.index(self.name))
             self._start_ranks(message.launch, message.attempt, first, message.world)
         elif isinstance(message, messages.Stop):

@@ -119,7 +119,7 @@ async def test_kubernetes_role_grants_exactly_the_rights_needed(
 
 
 @pytest.mark.parametrize("kind", ["Job", "JobSet", "TrainJob"])
-async def test_a_job_of_release_0_3_is_restarted_without_the_right_to_events(start_kube, kind):
+async def test_a_job_is_restarted_without_the_right_to_events(start_kube, kind):
     kube, _, scheduler = await start_kube(kind)
     assert not re.search("backoffLimitPerIndex|JOBSET_NAME", f"{kube.owners}{kube.pods}")
     serve = kube._serve

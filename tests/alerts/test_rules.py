@@ -1,4 +1,4 @@
-"""The files of `outrider rules`, checked with promtool and amtool."""
+"""The files of `outrider generate rules`, checked with promtool and amtool."""
 
 import json
 import re

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from outrider.cli import shell
-from outrider.cli.shell import GENERATORS, GROUPS, HIDDEN, OTHER, main, outrider
+from outrider.cli.shell import GENERATORS, GROUPS, MORE, OTHER, main, outrider
 from outrider.errors import OutriderError
 
 SHOWN = [name for commands in GROUPS.values() for line in commands for name in line.split(", ")]
@@ -24,14 +24,15 @@ def test_help_fits_a_terminal_of_80_by_24() -> None:
     assert max(map(len, lines)) <= 80
 
 
-def test_every_registered_command_is_in_the_help_or_hidden() -> None:
+def test_every_registered_command_is_in_the_help() -> None:
     registered = {point.name for point in entry_points(group="outrider.commands")}
-    assert sorted([*SHOWN, *HIDDEN]) == sorted({*registered, "generate"})
+    assert sorted([*SHOWN, *MORE, *GENERATORS]) == sorted({*registered, "generate"})
+    assert ", ".join(MORE) in help_text()
     assert OTHER not in help_text()
 
 
-def test_hidden_commands_still_work(capsys: pytest.CaptureFixture[str]) -> None:
-    for name in sorted(HIDDEN):
+def test_the_commands_without_a_description_work(capsys: pytest.CaptureFixture[str]) -> None:
+    for name in MORE:
         with pytest.raises(SystemExit) as ended:
             main([name, "--help"])
         assert ended.value.code == 0
@@ -59,6 +60,13 @@ def test_commands_of_other_packages_are_listed_even_if_they_cannot_be_imported(
         outrider.get_command(click.Context(outrider), "broken")
 
 
+def test_a_generator_runs_only_under_generate(tmp_path: Path) -> None:
+    assert CliRunner().invoke(outrider, ["runbooks", str(tmp_path)]).exit_code == 2
+    assert not any(tmp_path.iterdir())
+    assert CliRunner().invoke(outrider, ["generate", "runbooks", str(tmp_path)]).exit_code == 0
+    assert (tmp_path / "node.lost.md").exists()
+
+
 @pytest.mark.parametrize("name", GENERATORS)
 def test_generate_has_the_options_of_each_generator(name: str) -> None:
     (point,) = entry_points(group="outrider.commands", name=name)
@@ -66,16 +74,6 @@ def test_generate_has_the_options_of_each_generator(name: str) -> None:
     for parameter in point.load().params:
         if isinstance(parameter, click.Option):
             assert parameter.opts[0] in text
-
-
-def test_generate_writes_the_same_files_as_the_earlier_command(tmp_path: Path) -> None:
-    files = []
-    for arguments in (["runbooks"], ["generate", "runbooks"]):
-        folder = tmp_path / "-".join(arguments)
-        result = CliRunner().invoke(outrider, [*arguments, str(folder)], catch_exceptions=False)
-        assert result.exit_code == 0, result.output
-        files.append({path.name: path.read_text() for path in folder.iterdir()})
-    assert files[0] == files[1] and files[0]
 
 
 def test_generate_rejects_an_unknown_generator(capsys: pytest.CaptureFixture[str]) -> None:

@@ -14,9 +14,9 @@ from outrider.signals import Signal
 class Node:
     """Eight GPUs that are read every ten seconds, and their ranks with a step every six."""
 
-    def __init__(self, reads_summaries=True):
+    def __init__(self):
         self.sent = []
-        self.out = OutgoingSignals(self.sent.append, lambda: reads_summaries, 0.85)
+        self.out = OutgoingSignals(self.sent.append, 0.85)
         self.now = 1000
         self.trains = True
         self.all, self.last = {"util": 99}, {}
@@ -47,11 +47,10 @@ class Node:
         return [signal.t for signal in self.sent if signal.gpu == 0]
 
 
-@pytest.mark.parametrize(("reads_summaries", "signals"), [(True, 100), (False, 800)])
-def test_a_healthy_node_sends_its_steps_and_a_reading_a_minute(reads_summaries, signals):
-    node = Node(reads_summaries)
+def test_a_healthy_node_sends_its_steps_and_a_reading_a_minute():
+    node = Node()
     assert len(node.run(600)) == 10
-    assert sum(signal.kind != "gpu_state" for signal in node.sent) == signals
+    assert sum(signal.kind != "gpu_state" for signal in node.sent) == 100
 
 
 @pytest.mark.parametrize(

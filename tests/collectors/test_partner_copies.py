@@ -403,28 +403,6 @@ def test_a_rank_without_xxhash_gets_a_copy_with_a_digest_that_it_can_check(tmp_p
     assert json.loads(header.body)["digest"] == digest(memoryview(b"state"), "blake2b_128")
 
 
-def test_an_agent_of_the_last_release_gets_the_digest_first(tmp_path):
-    pair = Pair(tmp_path)
-    got = []
-
-    def old_receiver(server):
-        for _ in range(2):
-            with server.accept()[0] as connection:
-                connection.sendall(b"n" * NONCE_BYTES)
-                header = json.loads(receive_header(connection).body)
-                if header["length"]:
-                    got.append((header["digest"], receive(connection, header["length"])))
-                connection.sendall(b"1" if header["length"] else b"0")
-
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        rank = msgspec.structs.replace(pair.rank, partner=f"127.0.0.1:{server.getsockname()[1]}")
-        (tmp_path / "n1/slots/j.3.1.json").write_bytes(msgspec.json.encode(rank))
-        threading.Thread(target=old_receiver, args=(server,), daemon=True).start()
-        pair.copy(4, b"state")
-        assert pair.sender.send_new() == 1
-    assert got == [(digest(memoryview(b"state"), "blake2b_128"), b"state")]
-
-
 @pytest.mark.parametrize("port", [0, 9472])
 def test_starts_the_process_for_known_nodes_only(tmp_path, port):
     partner = PartnerCopies(settings(tmp_path, port=port), {"n2": "10.0.0.2"}.get)

@@ -40,9 +40,9 @@ def arriving(signal, t):
     return replace(signal, t=t, data=signal.data | {"observed_s": signal.t})
 
 
-def sent(signals, *, is_upgraded=True):
+def sent(signals):
     found, new = [], []
-    out = OutgoingSignals(new.append, lambda: is_upgraded, 0.85)
+    out = OutgoingSignals(new.append, 0.85)
     for signal in signals:
         out.add(signal)
         found += [arriving(reading, signal.t) for reading in new]
@@ -60,9 +60,8 @@ def votes(signals):
     ]
 
 
-@pytest.mark.parametrize(("is_upgraded", "count"), [(True, 2), (False, 720)])
-def test_a_busy_port_sends_a_reading_an_hour_to_witnesses_that_can_do_with_it(is_upgraded, count):
-    assert len(sent(readings([BUSY] * 720), is_upgraded=is_upgraded)) == count
+def test_a_busy_port_sends_a_reading_an_hour():
+    assert len(sent(readings([BUSY] * 720))) == 2
 
 
 @pytest.mark.parametrize("counter", FAULTS)

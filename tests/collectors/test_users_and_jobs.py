@@ -13,7 +13,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from collectors.agent.base import state as agent_state
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank, NodeSlots
 from collectors.agent.base.state import set_aside_foreign
@@ -21,7 +20,6 @@ from collectors.agent.jobs.local_socket import LocalSocketServer
 from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.ranks import RankManager
 from collectors.processes import ProcessInfo, RankProcess, of_first_user, select_ranks
-from outrider.config import agent as agent_config
 from outrider.launcher.agent_link import AgentLink
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
@@ -185,17 +183,3 @@ def test_a_folder_that_a_user_made_first_does_not_keep_the_agent_from_starting()
         (shared / "outrider").mkdir()
         set_aside_foreign(shared / "outrider")
         assert (shared / "outrider").exists(), "root's own folder stays"
-
-
-@as_root
-def test_the_first_release_finds_the_socket_at_its_old_place(monkeypatch) -> None:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
-        for module in (agent_config, agent_state):
-            monkeypatch.setattr(module, "RUN_DIR", f"{name}/run")
-            monkeypatch.setattr(module, "MEMORY_DIR", f"{name}/memory")
-        for _ in range(2):  # also where an earlier agent has left its link
-            folders = agent_state.Folders(agent_config.AgentSection(run_dir=f"{name}/run"), "n1")
-            old = Path(name, "memory/n1/agent.sock")
-            assert old.readlink() == folders.socket == Path(name, "run/n1/agent.sock")
-            assert old.parent.stat().st_mode & 0o777 == 0o711
-            folders.close()

@@ -412,7 +412,7 @@ def _site_file(folder: Path, agents: int, witness: int, deliverer: int) -> Path:
 
 
 def targets_of(config: Path) -> Path:
-    """Return the folder that `outrider targets` writes for a configuration."""
+    """Return the folder that `outrider generate targets` writes for a configuration."""
     from click.testing import CliRunner
 
     folder = config.parent / "targets"

@@ -1,4 +1,4 @@
-"""The files of `outrider dashboards DIR`: provisioning and alert rules."""
+"""The files of `outrider generate dashboards DIR`: provisioning and alert rules."""
 
 import json
 import subprocess

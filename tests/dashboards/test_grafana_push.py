@@ -1,4 +1,4 @@
-"""`outrider dashboards --push` with the real client against a fake of Grafana's API."""
+"""`outrider generate dashboards --push` with the real client against a fake of Grafana's API."""
 
 import json
 import os

@@ -20,7 +20,7 @@ from outrider.launcher.rank_variables import rank_environment
 class LargeJob:
     """A coordinator with one spare, and the last `Start` and `Layout` of each launcher."""
 
-    def __init__(self, nodes, takes_parts=True):
+    def __init__(self, nodes):
         self.now = 100.0
         self.plan = JobPlan(job="j", nodes_min=nodes, nodes_max=nodes)
         self.coordinator = Coordinator(self.plan, "n0000", self.now)
@@ -36,7 +36,6 @@ class LargeJob:
                 ranks=1 + number % 3 if number % nodes != 1 and number != nodes else 2,
                 master_port=2,
                 node_rank=number,
-                takes_parts=takes_parts,
             )
             self.send(name, self.joins[name])
             if number % (nodes // 4) == 0:
@@ -82,10 +81,10 @@ def test_bytes_of_a_start_and_a_restart_grow_with_the_job_not_with_its_square():
 
 
 def test_a_part_starts_the_same_ranks_as_the_whole():
-    parts, wholes = LargeJob(100), LargeJob(100, takes_parts=False)
+    parts = LargeJob(100)
+    whole = parts.starts["n0000"]
     assert sum(not start.is_part for start in parts.starts.values()) == DEPUTIES
-    assert not any(start.is_part for start in wholes.starts.values())
-    assert {layout.spares for name, layout in wholes.layouts.items()} == {("n0100",)}
+    assert not whole.is_part and whole.spares == ("n0100",)
     options = LaunchOptions(
         plan=parts.plan,
         node="n",
@@ -97,7 +96,6 @@ def test_a_part_starts_the_same_ranks_as_the_whole():
         kind="script",
     )
     for node, part in parts.starts.items():
-        whole = wholes.starts[node]
         assert rank_environment(options, part, part.slots.index(node), 0) == rank_environment(
             options, whole, whole.slots.index(node), 0
         )
@@ -121,22 +119,21 @@ def test_a_deputy_far_from_the_first_nodes_takes_over_a_running_job():
 def test_deputies_describe_the_job_and_the_others_their_own_ranks():
     job = LargeJob(100)
 
-    def described(node, is_short):
-        line = description_line("j", job.starts[node], "", is_short=is_short)
-        return json.loads(line)["job"] if line else None
+    def described(node):
+        line = description_line("j", job.starts[node], "")
+        return json.loads(line)["job"]
 
-    slots = described("n0000", is_short=False)["slots"]
-    assert slots == [[n, g] for n, count in described("n0000", True)["nodes"] for g in range(count)]
-    part = described("n0050", is_short=True)
+    slots = [[n, g] for n, count in described("n0000")["nodes"] for g in range(count)]
+    assert slots == [[n, g] for n in job.starts for g in range(job.joins[n].ranks)]
+    part = described("n0050")
     assert part["world"] == len(slots)
     assert part["members"] == [[rank, g] for rank, (n, g) in enumerate(slots) if n == "n0050"]
-    assert described("n0050", is_short=False) is None
 
 
 @pytest.mark.parametrize("node", ["n0000", "n0050"])
 def test_every_description_says_how_the_job_does_without_a_node(node):
     start = LargeJob(100).starts[node]
-    line = description_line("j", start, "", is_short=True, nodes_min=7, requests_nodes=True)
+    line = description_line("j", start, "", nodes_min=7, requests_nodes=True)
     described = decode_line(line).job
     assert (described.nodes_min, described.requests_nodes) == (7, True)
 

@@ -200,7 +200,7 @@ def test_a_launcher_obeys_no_coordinator_without_the_secret(job: Job) -> None:
 
 
 @pytest.mark.slow
-def test_a_job_that_is_to_have_no_secret_admits_earlier_releases(job: Job) -> None:
+def test_a_job_that_is_to_have_no_secret_admits_launchers_without_one(job: Job) -> None:
     launchers = [job.start(number, OUTRIDER_SECRET_FILE="none") for number in range(2)]
     job.wait_for_attempt(1)
     assert ask(job.port, {"type": "ping"}) == b"\n"

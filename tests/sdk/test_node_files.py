@@ -182,11 +182,6 @@ def test_a_node_file_that_is_cut_or_of_a_later_format_is_not_read(tmp_path):
         node_files.read(path)
 
 
-def test_files_stay_plain_for_an_agent_of_an_earlier_release(tmp_path):
-    write_notes(node_of(tmp_path, is_readable=lambda: False), range(4))
-    assert note(tmp_path, 3).read_bytes() == b"of 3"
-
-
 def test_records_and_states_are_read_from_node_files_and_from_plain_ones(tmp_path):
     held = {"20": "same"}
     folder = tmp_path / "j"
@@ -251,15 +246,6 @@ def test_a_survivor_writes_the_states_if_the_one_before_it_is_stopped(
     with node_peers.meet(f"{folder_topic(tmp_path / 'j')} 1 states").socket:
         states[1].publish_node(node_of(tmp_path), range(4, 7))
     assert states[3].published(5, HELD) == {"end": b"5 of 3"}
-
-
-@pytest.mark.parametrize("answers", [(True, True), (True, False)])
-def test_the_ranks_learn_whether_all_their_agents_read_node_files(tmp_path, answers):
-    for slot, answer in enumerate(answers):
-        info = replicas.RankInfo(node=f"n{slot}", reads_node_files=answer)
-        replicas.record(tmp_path, slot, replicas.StateRecord(0, "same"), info)
-    replicas.write_holders(tmp_path, replicas.compare(tmp_path, 2))
-    assert replicas.read_holders(tmp_path).reads_node_files == all(answers)
 
 
 @pytest.mark.parametrize(

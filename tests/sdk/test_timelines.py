@@ -13,7 +13,7 @@ from outrider.protocol import area
 from outrider.sdk.save.lost_rank import LostRank, write_lost_rank
 from outrider.sdk.save.stopped_node import StoppedNode, write_copies
 from outrider.sdk.state.rank_states import RankStates, proof_of
-from outrider.snapshots import SnapshotError, raise_fence, removal, retention, rollback_order
+from outrider.snapshots import raise_fence, removal, retention, rollback_order
 from outrider.snapshots.archive import Archive
 from outrider.snapshots.digest import digest
 from outrider.snapshots.layout import shard_name, step_folders
@@ -274,23 +274,10 @@ def test_a_rollback_that_has_happened_is_never_replaced(tmp_path, without_torch)
 
 
 @pytest.mark.parametrize(("facts", "runs"), [(RELEASE_2, 1), (RELEASE_3, 2)])
-def test_a_rollback_that_the_jobs_sdk_would_ignore_is_refused(tmp_path, facts, runs):
+def test_the_snapshots_of_earlier_releases_are_rolled_back(tmp_path, facts, runs):
     for root in [tmp_path, tmp_path / "j/run-2"][:runs]:
         save(root, 10, 20, facts=facts)
-    with pytest.raises(SnapshotError, match="nothing is changed"):
-        order_rollback(tmp_path / "j", 10)
-    assert not (tmp_path / "j" / NAME).exists()
-    write_record(tmp_path / "j", RunRecord(21))  # it has trained with this release
-    os.utime(tmp_path / "j/RUN.json", (2**32, 2**32))
     order_rollback(tmp_path / "j", 10)
-    assert usable(tmp_path) == ["10"]
-
-
-def test_a_job_of_release_0_3_gets_a_request_that_both_releases_follow(tmp_path):
-    save(tmp_path, 10, 20, facts=RELEASE_3)
-    order_rollback(tmp_path / "j", 10)
-    request = json.loads((tmp_path / "j" / NAME).read_text())
-    assert request == {"format": 1, "step": 10, "is_done": False}
     assert usable(tmp_path) == ["10"]
 
 

@@ -31,9 +31,9 @@ def event(form, rank, t=1.0):
     return Signal(t=t, kind=kind, value=value, data={**data, "slot": rank}, **subject)
 
 
-def agent(reads_summaries=True):
+def agent():
     sent = []
-    return OutgoingSignals(sent.append, lambda: reads_summaries, 0.9), sent
+    return OutgoingSignals(sent.append, 0.9), sent
 
 
 def singles(signals):
@@ -45,15 +45,20 @@ def singles(signals):
 
 @given(st.lists(st.tuples(st.sampled_from([0, 0, 0, 1, 2, 2, 3, 3, 4, 5, 5]), st.integers(0, 7))))
 def test_a_witness_gets_what_it_would_without_summaries(events):
-    received = []
-    for reads_summaries in (True, False):
-        outgoing, sent = agent(reads_summaries)
-        for number, (form, rank) in enumerate(events):
-            outgoing.add(event(form, rank, t=number / 64))
-        outgoing.close(9.0)
-        received.append(singles(SignalIntake(9).decode(encode_batch(sent), 50.0, 9.0, None)[0]))
-    assert received[0] == received[1]
-    assert len(received[0]) == len(events)
+    signals = [event(form, rank, t=number / 64) for number, (form, rank) in enumerate(events)]
+    outgoing, sent = agent()
+    for signal in signals:
+        outgoing.add(signal)
+    outgoing.close(9.0)
+
+    def received(batch):
+        return singles(SignalIntake(9).decode(encode_batch(batch), 50.0, 9.0, None)[0])
+
+    def by_rank(batch):
+        return sorted(received(batch), key=lambda signal: signal.rank)
+
+    assert by_rank(sent) == by_rank(signals)
+    assert len(received(sent)) == len(events)
 
 
 def test_ranks_that_end_one_after_another_share_a_signal_and_a_fault_does_not_wait():

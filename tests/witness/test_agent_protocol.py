@@ -100,7 +100,7 @@ async def test_the_agents_own_requests_do_not_reach_the_framework(site, ledger) 
     batch = transport.batch_request([SpoolEntry(1, XID[1:])])
     try:
         code, answer = await asyncio.to_thread(agent.exchange, transport.SIGNALS_PATH, *batch)
-        assert (code, decode_acknowledgement(answer), agent.names_format) == (200, "n1/b/1/1", True)
+        assert (code, decode_acknowledgement(answer)) == (200, "n1/b/1/1")
         _, answer = await asyncio.to_thread(agent.exchange, transport.orders_path("n1", 0, 20.0))
     finally:
         unproven = len(site.routes.connections)

@@ -30,13 +30,12 @@ def test_a_command_finds_its_job_by_id_key_or_unambiguous_name():
         found("llm", "running", "running")
 
 
-def test_only_one_job_has_the_entry_that_earlier_releases_read():
-    live = {"llm@7", "llm@8"}
-    entries = JobEntries(live)
-    assert [entries.claim(job) for job in ("llm@7", "llm@8", "llm@7")] == ["llm", "llm@8", "llm"]
+def test_a_job_has_the_entry_of_its_key_and_also_ends_a_stored_one_of_its_name():
+    entries = JobEntries({"llm", "llm@7", "llm@8"})
+    assert [entries.claim(job) for job in ("llm", "llm@8")] == ["llm", "llm@8"]
+    assert entries.note("llm", "llm@7") == "llm", "a witness of 0.5.0 has overwritten it"
+    assert entries.ending("llm@7") == ["llm", "llm@7"]
     assert entries.ending("llm@8") == ["llm@8"]
-    assert entries.note("llm", "llm@8") == "llm@7", "another witness has chosen differently"
-    assert entries.claim("llm@7") == "llm@7"
 
 
 def test_a_restarted_witness_lists_the_job_that_runs_by_its_name():

@@ -12,7 +12,7 @@ from detectors.witness.intake.job_membership import typed_job
 from detectors.witness.intake.node_rights import NodeRights
 from detectors.witness.order_board import OrderBoard
 from outrider.fleet import Job
-from outrider.protocol.wire import FORMAT, Order, decode_orders, rank_ranges
+from outrider.protocol.wire import Order, decode_orders, rank_ranges
 from outrider.signals import Signal, encode_batch
 
 NODES = [f"n{number}" for number in range(200)]
@@ -21,15 +21,15 @@ SURVIVORS = tuple(rank for rank in range(len(SLOTS)) if rank not in (8, 9, 77))
 PUBLISH = Order(number=0, id="p", order="publish", job="j", rank_ranges=rank_ranges(SURVIVORS))
 
 
-async def test_an_agent_of_either_format_gets_the_ranks_of_a_shared_order(ledger):
+async def test_an_agent_gets_the_ranks_of_a_shared_order_as_ranges(ledger):
     board = OrderBoard(ledger)
     await board.refresh()
-    polls = [asyncio.create_task(board.poll("n5", 0, 60.0, version)) for version in (1, FORMAT)]
+    poll = asyncio.create_task(board.poll("n5", 0, 60.0))
     await ledger.put_orders([OrderTo(nodes=tuple(NODES), order=PUBLISH)])
     await board.refresh()
-    listed, short = await asyncio.gather(*polls)
-    (old,), (new,) = decode_orders(listed), decode_orders(short)
-    assert old.ranks == SURVIVORS and new.with_listed_ranks() == old and len(short) < 200
+    short = await poll
+    (new,) = decode_orders(short)
+    assert new.with_listed_ranks().ranks == SURVIVORS and len(short) < 200
     assert await board.poll("n5", new.number, 0.0) == await board.poll("other", 0, 0.0) == b"[]"
 
 
@@ -46,18 +46,6 @@ async def test_own_and_shared_orders_come_in_their_order_and_end(ledger):
         ]
         assert [order.id for order in decode_orders(await board.poll("n2", 0, 0.0))] == ["p"]
         await board.refresh()
-
-
-async def test_an_agent_that_cannot_read_a_release_gets_its_other_orders(ledger):
-    board = OrderBoard(ledger)
-    orders = [Order(number=0, id=name, order=name) for name in ("release", "publish")]
-    await ledger.put_orders([OrderTo(to="n1", order=order) for order in orders])
-
-    async def names(*agent_format):
-        return [order.id for order in decode_orders(await board.poll("n1", 0, 0.0, *agent_format))]
-
-    assert [await names() for _ in range(4)] == [["release", "publish"]] * 2 + [["publish"]] * 2
-    assert [await names(FORMAT) for _ in range(4)] == [["release", "publish"]] * 4
 
 
 def described(node, **data):

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import struct
 from pathlib import Path
 from typing import Any
 
@@ -83,25 +82,3 @@ def test_journal_keeps_reported_figures(tmp_path: Path, name: str, number: float
         and repr(float(read["more"][0]["deep"])) == repr(number)
         and read["unknown"] is None
     )
-
-
-@pytest.mark.parametrize("number", NUMBERS)
-def test_reads_figures_of_an_older_sdk(number: float) -> None:
-    memory = progress_page.private_progress_page()
-    report(memory, (number,) * len(METRICS))
-    _as_an_older_writer(memory)
-    assert same(
-        signal_data(memory).data, {} if math.isnan(number) else dict.fromkeys(METRICS, number)
-    )
-
-
-def test_an_older_agent_reads_a_figure_that_was_not_reported_as_nan() -> None:
-    memory = progress_page.private_progress_page()
-    report(memory, (1.5, None, *[0.5] * 5))
-    loss, norm, *rest = struct.unpack_from("<7d", memory, progress_page.TRAINER_AT + 8 + 72)
-    assert loss == 1.5 and math.isnan(norm) and rest == [0.5] * 5
-
-
-def _as_an_older_writer(memory: Any) -> None:
-    """Version 1 of the page had a 0 where version 2 marks figures reported as NaN."""
-    struct.pack_into("<I", memory, progress_page.TRAINER_AT + 8 + 68, 0)

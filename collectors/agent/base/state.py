@@ -10,7 +10,7 @@ from pathlib import Path
 from collectors.runtime.files import replace_file
 from outrider.config.agent import AgentSection
 from outrider.errors import InputError
-from outrider.rank_environment import AGENT_LOCK, MEMORY_DIR, RUN_DIR
+from outrider.rank_environment import AGENT_LOCK, MEMORY_DIR
 from outrider.system.safe_paths import check_folder, make_folder, set_aside_foreign
 
 #: How long an agent that ends waits for its disk, seconds.
@@ -50,8 +50,6 @@ class Folders:
         self.run, self.slots, self.state = (folders[name][0] for name in ("run", "slots", "state"))
         self.socket = self.run / "agent.sock"
         self._lock = self._acquire_lock(node)
-        if section.run_dir == RUN_DIR and self.run != self.slots.parent:
-            _link_first_socket(Path(MEMORY_DIR) / node, self.socket)
         self.collectors = self.run / "state"
         make_folder(self.collectors, "agent.run_dir", 0o700)
         self._saved = _read_files(self.state)
@@ -92,17 +90,6 @@ class Folders:
             self._saving.join(LAST_SAVE_SECONDS)
         self.socket.unlink(missing_ok=True)
         os.close(self._lock)
-
-
-def _link_first_socket(folder: Path, socket: Path) -> None:
-    """Lead the SDK of the first release from where it seeks the socket to where that is.
-
-    Only the agent's user can write to the folder, so no other can put a socket of its own there.
-    """
-    with contextlib.suppress(InputError, OSError):
-        make_folder(folder, "agent.copies_dir", 0o711)
-        (folder / socket.name).unlink(missing_ok=True)
-        (folder / socket.name).symlink_to(socket)
 
 
 def _read_files(folder: Path) -> dict[str, bytes]:

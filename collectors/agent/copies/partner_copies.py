@@ -200,24 +200,20 @@ class CopyReceiver:
     def _store_copy(
         self, connection: socket.socket, header: CopyHeader, key: bytes, nonce: bytes
     ) -> bool:
-        digest = Digest(header.digest.partition(":")[0])
+        digest = Digest(header.digest)
 
         def fill(target: memoryview) -> str:
-            if header.streamed:
-                connection.sendall(GO_ON)
+            connection.sendall(GO_ON)
             for at in range(0, len(target), PIECE_BYTES):
                 with target[at : at + PIECE_BYTES] as piece:
                     receive_into(connection, piece)
                     digest.update(piece)
-            expected = header.digest.encode()
-            if header.streamed:
-                trailer = receive_header(connection)
-                expected = trailer.body if trailer.is_signed(key, nonce) else b""
+            trailer = receive_header(connection)
+            expected = trailer.body if trailer.is_signed(key, nonce) else b""
             return str(digest) if str(digest).encode() == expected else ""
 
-        length = header.streamed or header.length
-        return length > 0 and self._store.keep(
-            header.rank, header.step, length, fill, header.sender
+        return header.streamed > 0 and self._store.keep(
+            header.rank, header.step, header.streamed, fill, header.sender
         )
 
     def _keys_of(self, header: CopyHeader) -> tuple[bytes, ...]:

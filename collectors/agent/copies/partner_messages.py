@@ -2,13 +2,10 @@
 
 For each copy the sender opens a connection:
 
-    sender:   `CopyHeader` with `streamed`, signed as `outrider.protocol.copy_wire` describes
+    sender:   `CopyHeader`, signed as `outrider.protocol.copy_wire` describes
     receiver: `GO_ON`, or `REFUSED`
     sender:   the copy, then its digest, signed; an empty one if the rank replaced it meanwhile
     receiver: `KEPT` if the copy arrived undamaged, else `NOT_KEPT`
-
-An agent of release 0.1.0 sends `length` and `digest` in the header, and the copy at once. As a
-receiver it answers a streamed header with `NOT_KEPT`, and then gets the copy in its own way.
 
 The key is one that all nodes share, or, where they have credentials of their own, one for the
 sender, the receiver and the rank. The receiver derives it from its credential; the sender gets it
@@ -43,16 +40,18 @@ class CopyHeader(msgspec.Struct, frozen=True, kw_only=True):
     """Describes the copy that follows.
 
     Attributes:
-        streamed: the copy's length, in place of `length`; `digest` is then only the kind.
+        streamed: the copy's length.
+        digest: the kind of the digest that follows the copy.
+        length: always 0; an agent of 0.5.0 refuses a header without it.
         sender: name of the node, if it has a credential of its own.
     """
 
     rank: ConnectedRank
     step: int
-    length: int
+    streamed: int
     digest: str
     sender: str = ""
-    streamed: int = 0
+    length: int = 0
 
 
 class FetchRequest(msgspec.Struct, frozen=True):

@@ -42,7 +42,7 @@ from outrider.protocol.copy_wire import (
     send_header,
 )
 from outrider.protocol.credentials import NodeCredential
-from outrider.snapshots.digest import SLOW_KIND, Digest, digest_kind
+from outrider.snapshots.digest import Digest, digest_kind
 from outrider.witness_client import REQUEST_ERRORS, WitnessClient
 
 #: How often new copies are looked for, seconds.
@@ -300,7 +300,6 @@ class CopySender:
         header = CopyHeader(
             rank=rank,
             step=label.step,
-            length=0,
             streamed=label.length,
             digest=digest_kind(),
             sender=own.node if own is not None else "",
@@ -311,15 +310,6 @@ class CopySender:
             keys = self._copy_keys
             key = keys.get(partner, rank) if keys is not None else self._settings.keys[0]
             answer = self._transfer(address, header, key, source)
-            if answer is None:
-                digest = Digest(SLOW_KIND)
-                for piece in source.pieces():
-                    digest.update(piece)
-                plain = msgspec.structs.replace(
-                    header, length=label.length, streamed=0, digest=str(digest)
-                )
-                is_whole = source.is_unchanged()
-                answer = self._transfer(address, plain, key, source) if is_whole else NOT_KEPT
         except ConnectionRefusedError:
             self._counts.failures += 1
             self._paused[route.partner, rank.job] = time.monotonic() + CLOSED_RETRY_SECONDS
@@ -339,17 +329,15 @@ class CopySender:
                 self._copy_keys.forget(partner, rank)
         return False
 
-    def _transfer(
-        self, endpoint: str, header: CopyHeader, key: bytes, source: _Source
-    ) -> bytes | None:
-        """Return the partner's last answer; None: it does not support streamed copies."""
+    def _transfer(self, endpoint: str, header: CopyHeader, key: bytes, source: _Source) -> bytes:
+        """Return the partner's last answer."""
         address, _, port = endpoint.rpartition(":")
         with socket.create_connection((address, int(port)), TIMEOUT_SECONDS) as connection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             nonce = receive(connection, NONCE_BYTES)
             send_header(connection, key, nonce, msgspec.json.encode(header))
-            if header.streamed and (answer := receive(connection, 1)) != GO_ON:
-                return None if answer == NOT_KEPT else answer
+            if (answer := receive(connection, 1)) != GO_ON:
+                return answer
             digest = Digest()
             began = time.monotonic()
             sent = 0
@@ -360,9 +348,8 @@ class CopySender:
                 limit = self._settings.bytes_per_second
                 if limit and (early := began + sent / limit - time.monotonic()) > 0:
                     time.sleep(early)
-            if header.streamed:
-                found = str(digest) if source.is_unchanged() else ""
-                send_header(connection, key, nonce, found.encode())
+            found = str(digest) if source.is_unchanged() else ""
+            send_header(connection, key, nonce, found.encode())
             return receive(connection, 1)
 
 

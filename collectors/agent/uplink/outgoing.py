@@ -77,7 +77,6 @@ class OutgoingSignals:
 
     Args:
         send: gets each signal that is to be sent.
-        reads_summaries: returns whether the witnesses read summaries.
         slow_ratio: `gpu_slow_ratio` of the site.
 
     Attributes:
@@ -85,17 +84,11 @@ class OutgoingSignals:
         locations: the same for the reports of where ranks are.
     """
 
-    def __init__(
-        self,
-        send: Callable[[Signal], object],
-        reads_summaries: Callable[[], bool],
-        slow_ratio: float,
-    ) -> None:
+    def __init__(self, send: Callable[[Signal], object], slow_ratio: float) -> None:
         self.counters = SettledCounters()
         self.locations = RankLocations()
         self._ports = QuietPorts()
         self._send = send
-        self._reads_summaries = reads_summaries
         self._clock_share = min(1.0, slow_ratio + CLOCK_MARGIN)
         self._steps: list[Signal] = []
         self._phases: list[Signal] = []
@@ -115,7 +108,7 @@ class OutgoingSignals:
         if signal.kind == "gpu_state":
             self._readings.setdefault(signal.source, _Readings()).new.append(signal)
         elif signal.kind == "port_counters" and signal.source == "ports":
-            for reading in self._ports.to_send(signal, may_omit=self._reads_summaries()):
+            for reading in self._ports.to_send(signal):
                 self._send(reading)
         elif signal.kind == "step" and signal.source == "page" and is_routine(signal):
             self._send_of_restart()
@@ -141,11 +134,9 @@ class OutgoingSignals:
                         self._send(outgoing)
 
     def _may_wait(self, signal: Signal) -> bool:
-        return (
-            (restart_summaries.is_expected(signal) or self._repeats_commit(signal))
-            and len(encode_batch([signal])) <= EXPECTED_BYTES_MAX
-            and self._reads_summaries()
-        )
+        return (restart_summaries.is_expected(signal) or self._repeats_commit(signal)) and len(
+            encode_batch([signal])
+        ) <= EXPECTED_BYTES_MAX
 
     def _repeats_commit(self, signal: Signal) -> bool:
         """Return whether other ranks report this commit at once."""
@@ -171,7 +162,7 @@ class OutgoingSignals:
             self._send_of_ranks(phases)
 
     def _send_of_ranks(self, signals: list[Signal]) -> None:
-        for signal in restart_summaries.summarize(signals) if self._reads_summaries() else signals:
+        for signal in restart_summaries.summarize(signals):
             self._send(signal)
 
     def close(self, now: float) -> None:
@@ -197,7 +188,7 @@ class OutgoingSignals:
         if not self._steps:
             return
         steps, self._steps = self._steps, []
-        for signal in summarize(steps) if self._reads_summaries() else steps:
+        for signal in summarize(steps):
             self._send(signal)
         for step in steps:
             wait = STEPS_HELD * step.data["step_s"] + HELD_EXTRA_SECONDS

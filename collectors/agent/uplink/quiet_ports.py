@@ -45,17 +45,12 @@ class QuietPorts:
     def __init__(self) -> None:
         self._ports: dict[Hashable, _Port] = {}
 
-    def to_send(self, reading: Signal, *, may_omit: bool) -> tuple[Signal, ...]:
-        """Return what is sent for a reading.
-
-        Args:
-            may_omit: False for witnesses of release 0.1.0, which take a rate from the times at
-                which two readings arrive.
-        """
+    def to_send(self, reading: Signal) -> tuple[Signal, ...]:
+        """Return what is sent for a reading."""
         key = (reading.nic, reading.port)
-        if (known := self._ports.get(key)) is None or not may_omit:
-            if known is not None or len(self._ports) < PORTS_MAX:
-                self._ports[key] = _Port(reading, reading.t, was_unusual=known is not None)
+        if (known := self._ports.get(key)) is None:
+            if len(self._ports) < PORTS_MAX:
+                self._ports[key] = _Port(reading, reading.t, was_unusual=False)
             return (reading,)
         before, known.newest = known.newest, reading
         was_unusual, known.was_unusual = known.was_unusual, _is_unusual(before, reading)

@@ -18,7 +18,6 @@ from outrider.config.witness import Member
 from outrider.protocol.wire import (
     BOOT_HEADER,
     FORMAT,
-    FORMAT_HEADER,
     NODE_HEADER,
     SENT_HEADER,
     UNREADABLE,
@@ -70,9 +69,6 @@ class _Connection:
         headers: sent with every request.
         timeout_seconds: how long the witness's machine may be silent during a request.
         busy_seconds: how much longer the answer may take while that machine answers TCP probes.
-
-    Attributes:
-        names_format: the last answer with status 200 named a format; None: there was none yet.
     """
 
     def __init__(
@@ -87,7 +83,6 @@ class _Connection:
         self._timeout_seconds = timeout_seconds
         self._busy_seconds = busy_seconds
         self._headers = headers
-        self.names_format: bool | None = None
 
     def exchange(
         self, path: str, headers: Headers | None = None, body: bytes | None = None
@@ -105,8 +100,6 @@ class _Connection:
         with self._http.getresponse() as answer:
             text = read_body(answer, ANSWER_BYTES_MAX)
         self._set_probing(False)
-        if answer.status == 200:
-            self.names_format = FORMAT_HEADER in answer.headers
         return answer.status, text
 
     def _connect(self) -> None:
@@ -130,11 +123,6 @@ class _Connection:
     def close(self) -> None:
         """Disconnect; the next request connects again."""
         self._http.close()
-
-
-def all_read_summaries(links: list[WitnessLink]) -> bool:
-    """Return whether the witnesses that have answered read summaries of steps, and one has."""
-    return {link.reads_summaries for link in links} - {None} == {True}
 
 
 class WitnessLink:
@@ -203,11 +191,6 @@ class WitnessLink:
         ]
         self._batch_max = BATCH_SIGNALS_MAX
         self._last_order = 0
-
-    @property
-    def reads_summaries(self) -> bool | None:
-        """Whether the witness reads summaries of steps; None: it has not answered yet."""
-        return self._signals.names_format
 
     def start(self) -> None:
         """Start the threads."""

@@ -1,7 +1,6 @@
-"""Convert the jobs of votes and views between their keys and the form that the ledger has.
+"""Read the jobs of votes and views in the ledger as keys.
 
-There a job goes by its name wherever that is unambiguous, and `job_keys` has its key. So a leader
-of an earlier release can count them during an upgrade. Its own witnesses send names alone.
+Releases up to 0.5.0 write a job's name wherever that is unambiguous, and its key in `job_keys`.
 """
 
 from collections.abc import Callable
@@ -10,14 +9,6 @@ from msgspec.structs import replace
 
 from detectors.core.cluster.state import ClusterState
 from outrider.incidents import FaultDetails, Vote, WitnessView
-from outrider.job_keys import short_forms
-
-
-def to_stored(vote: Vote | WitnessView) -> Vote | WitnessView:
-    """Return a vote or view of an engine as it is written to the ledger."""
-    forms = short_forms(_jobs_of(vote))
-    keys = {form: key for key, form in forms.items() if form != key}
-    return _renamed(vote, forms.__getitem__, keys) if keys else vote
 
 
 def with_keys(vote: Vote | WitnessView, cluster: ClusterState) -> Vote | WitnessView:
@@ -25,7 +16,7 @@ def with_keys(vote: Vote | WitnessView, cluster: ClusterState) -> Vote | Witness
     given = vote.details.job_keys if isinstance(vote, Vote) else vote.job_keys
     keys = {form: given.get(form) or _find_key(form, vote, cluster) for form in _jobs_of(vote)}
     is_keyed = all(form == key for form, key in keys.items())
-    return vote if is_keyed else _renamed(vote, keys.__getitem__, {})
+    return vote if is_keyed else _renamed(vote, keys.__getitem__)
 
 
 def renamed_details[Details: FaultDetails](
@@ -57,20 +48,18 @@ def _jobs_of(vote: Vote | WitnessView) -> list[str]:
     return [*filter(None, [vote.subject.job]), *(details.jobs or ()), *(details.dead_ranks or ())]
 
 
-def _renamed(
-    vote: Vote | WitnessView, rename: Callable[[str], str], job_keys: dict[str, str]
-) -> Vote | WitnessView:
+def _renamed(vote: Vote | WitnessView, rename: Callable[[str], str]) -> Vote | WitnessView:
     if isinstance(vote, WitnessView):
         return replace(
             vote,
             jobs={rename(job): step for job, step in vote.jobs.items()},
             moving=tuple(map(rename, vote.moving)),
             stops={rename(job): stop for job, stop in vote.stops.items()},
-            job_keys=job_keys,
+            job_keys={},
         )
     job = vote.subject.job
     return replace(
         vote,
         subject=replace(vote.subject, job=job and rename(job)),
-        details=replace(renamed_details(vote.details, rename), job_keys=job_keys),
+        details=replace(renamed_details(vote.details, rename), job_keys={}),
     )

@@ -4,8 +4,8 @@ It is one value. The parts of the council work on it directly, the leader stores
 differs from the stored one, and the next leader starts from it. So a fact that must last needs
 only a field here. Nothing in it changes while all jobs train.
 
-Jobs are named by their keys. Times are seconds on the ledger's clock. Witnesses and deliverers of
-earlier releases read some fields during an upgrade, so those keep their names in JSON.
+Jobs are named by their keys. Times are seconds on the ledger's clock. A field that is renamed
+keeps its name in JSON, which stored states have.
 """
 
 from typing import Any, Final, Literal
@@ -312,7 +312,7 @@ class CouncilState(Struct, kw_only=True):
         dissenters: witness that alone finds many nodes late -> since when.
         node_faults: node -> the incidents that have broken it, oldest first.
         nodes: the state of each node, unless it is simply in service.
-        older_conditions: only in the stored form; see `stored_state`.
+        older_conditions: empty, except in a state before version 6; see `stored_state`.
         start_seconds: run -> how long the slowest start of its jobs took.
         stopped_runs: run -> its last job, which is over and which no other has continued yet.
         commands: kind, key and body of the operators' commands in force. The leader keeps them.

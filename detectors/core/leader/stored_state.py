@@ -24,15 +24,12 @@ from detectors.core.leader.crash_loops import FailureCount
 from outrider.formats import check_format
 from outrider.incidents import (
     CONFIRMED,
-    PROGRAM_FAILED,
     WITHOUT_EFFECT,
     Incident,
-    JobCondition,
-    Lifecycle,
     Replace,
     State,
 )
-from outrider.job_keys import by_key, by_name, job_key
+from outrider.job_keys import by_key, job_key
 from outrider.protocol.wire import JsonObject
 from outrider.recovery.failure_record import FailureRecord
 from outrider.refusals import NEEDS_APPROVAL, ActionRefusal, RefusalKind, parse_refusal
@@ -44,17 +41,7 @@ class _Header(msgspec.Struct):
 
 def encode_state(state: CouncilState) -> bytes:
     """Return the JSON that the ledger stores."""
-    older = {key: _as_in_version_5(condition) for key, condition in state.conditions.items()}
-    short = replace(state, older_conditions=by_name(older), outages=by_name(state.outages))
-    return msgspec.json.encode(short)
-
-
-def _as_in_version_5(condition: JobCondition) -> JobCondition:
-    """Return what witnesses and deliverers up to 0.4 can read during an upgrade."""
-    if condition.state_of_ranks is not Lifecycle.RUNNING:
-        return replace(condition, state=condition.state_of_ranks)
-    has_failed = condition.reason_code == PROGRAM_FAILED
-    return replace(condition, state=Lifecycle.FAILED if has_failed else Lifecycle.TRAINING)
+    return msgspec.json.encode(state)
 
 
 def decode_state(stored: bytes) -> CouncilState:

@@ -41,7 +41,7 @@ _SIGNALS: Final = re.compile(
 _ORDERS: Final = re.compile(
     (
         r"GET /v1/orders\?node=(?P<asked>[\w.-]{1,256})&after=(?P<after>\d{1,15})"
-        r"&wait=(?P<wait>\d\d?(?:\.\d{1,9})?)(?:&format=(?P<format>[1-9]))?"
+        r"&wait=(?P<wait>\d\d?(?:\.\d{1,9})?)(?:&format=[1-9])?"
         rf"{_START}{_SENDER}\r\n"
     ).encode()
 )
@@ -177,9 +177,9 @@ class _AgentProtocol(asyncio.Protocol):
         node = head["asked"].decode()
         if caller is None or caller.node not in (None, node):
             return False
-        after, agent_format = int(head["after"]), int(head["format"] or 1)
+        after = int(head["after"])
         self._begin(head.end())
-        self._poll = asyncio.create_task(self._answer_poll(node, after, wait, agent_format))
+        self._poll = asyncio.create_task(self._answer_poll(node, after, wait))
         return True
 
     def _agent(self, authorization: bytes) -> Caller | None:
@@ -201,9 +201,9 @@ class _AgentProtocol(asyncio.Protocol):
         else:
             self._answer(_ACKNOWLEDGEMENT_HEAD, reply)
 
-    async def _answer_poll(self, node: str, after: int, wait: float, agent_format: int) -> None:
+    async def _answer_poll(self, node: str, after: int, wait: float) -> None:
         try:
-            body = await self._shared.routes.board.poll(node, after, wait, agent_format)
+            body = await self._shared.routes.board.poll(node, after, wait)
         except Exception as error:
             self._refuse("/v1/orders", error)
         else:

@@ -370,8 +370,7 @@ def add_routes(
             raise Refusal(403, "node", "this credential is another node's")
         after = int(number(request, "after", 0, 0, 2**53))
         wait = number(request, "wait", 0.0, 0.0, WAIT_MAX)
-        agent_format = int(number(request, "format", 1, 1, 2**31))
-        body = await board.poll(node, after, wait, agent_format)
+        body = await board.poll(node, after, wait)
         return web.Response(body=body, content_type="application/json")
 
     async def get_copy_key(request: web.Request) -> web.Response:

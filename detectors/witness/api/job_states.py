@@ -21,7 +21,7 @@ from detectors.witness.webhook_bodies import TYPES
 from detectors.witness.webhook_signatures import read_secrets, verify
 from outrider.config.targets import Target
 from outrider.errors import InputError
-from outrider.job_keys import by_name, job_key
+from outrider.job_keys import job_key
 from outrider.protocol.wire import UNREADABLE
 
 PATH: Final = "/v1/job-state"
@@ -73,7 +73,7 @@ def report_to_store(
             reported_t=now,
             is_evicted=report.state == "pending" and not is_hit,
         )
-    view = msgspec.Raw(msgspec.json.encode(SchedulerView(jobs=by_name({key: job}))))
+    view = msgspec.Raw(msgspec.json.encode(SchedulerView(jobs={key: job})))
     return Control(kind=SCHEDULER_VIEW, key=f"job/{key}", body=view, seconds_left=seconds)
 
 

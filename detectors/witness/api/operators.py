@@ -269,7 +269,7 @@ async def _command_job(
         if history is None or all(name != node for name, _ in history.slots):
             raise Refusal(409, "move", f"job {given} has no ranks on {node!r}")
         origin = msgspec.structs.replace(origin, nodes=(node,))
-    await put_command(ledger, kind, job.key if council.has_job_keys else job.name, origin)
+    await put_command(ledger, kind, job.key, origin)
     return answer(
         {"ok": True, "order": kind, "target": job.name} | ({"id": job.id} if job.id else {})
     )

@@ -20,7 +20,7 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config
 from outrider.config.witness import Member, WitnessSection
 from outrider.errors import OutriderError
-from outrider.job_keys import by_key, name_of
+from outrider.job_keys import by_key
 from outrider.protocol.wire import UNREADABLE
 from outrider.site_health import SiteHealth
 
@@ -112,9 +112,7 @@ class LeaderHistory:
         if (leader := await self._other_leader()) is not None:
             try:
                 path = f"{INTERVALS_PATH}?since={since:f}&job={quote(job, safe='')}"
-                found = await self._ask(leader, path, list[UsageInterval])
-                # A leader up to 0.3 answers with those of all jobs.
-                return [interval for interval in found if name_of(job) in ("", interval.job)], []
+                return await self._ask(leader, path, list[UsageInterval]), []
             except OutriderError as error:
                 notes.append(f"the jobs' time is as {self._witness} recorded it: {error}")
         if self._own.error:

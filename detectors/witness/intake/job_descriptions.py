@@ -1,6 +1,6 @@
 """Decode batches of signals, caching the description of a large job so that it is decoded once.
 
-Several launchers of a job send the same description; those of earlier releases all do. It is
+Several launchers of a job send the same description. It is
 recognized by its bytes, and all its signals share one `Slots`, which later steps compare by
 identity and need not check again.
 """

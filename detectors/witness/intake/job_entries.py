@@ -1,8 +1,8 @@
-"""Choose the ledger's entry for the description of each job. No I/O.
+"""Track the ledger's entry for the description of each job. No I/O.
 
-A job gets the entry with its name if that is free, because deliverers up to 0.3 look there, and
-else the one with its key. Readers go by the description alone. Witnesses may choose differently,
-so a job whose entry was overwritten is written again.
+A job's entry is its key. A witness up to 0.5.0 uses the job's name if that is free, which may be
+the key of a job without an id. So readers go by the description alone, and a job whose entry was
+overwritten is written again.
 """
 
 from collections.abc import Container
@@ -19,12 +19,8 @@ class JobEntries:
 
     def claim(self, job: str) -> str:
         """Return the entry for a job's description."""
-        name = name_of(job)
-        holder = self._holders.get(name, job)
-        is_free = "@" not in name and (holder == job or holder not in self._live)
-        entry = name if is_free and job not in self._holders else job
-        self._holders[entry] = job
-        return entry
+        self._holders[job] = job
+        return job
 
     def ending(self, job: str) -> list[str]:
         """Return the entries for a job's end. The next job may overwrite its name's at once."""

@@ -354,7 +354,7 @@ class LedgerWrites:
             return
         if spares := sorted({item.to for item in action.replace if item.to}):
             body = encode_body(CommandOrigin(who="council", nodes=tuple(spares)))
-            for name in dict.fromkeys((action.job_key, action.job)):  # up to 0.3: by its name
+            for name in dict.fromkeys((action.job_key, action.job)):  # its next id may differ
                 key = f"{name}/{action.decision_id}"
                 self.controls.append(
                     Control(kind=MOVED, key=key, body=body, seconds_left=MOVED_SECONDS)

@@ -25,11 +25,10 @@ _ALL: Final = tuple(KINDS)
 _OUT_OF_SERVICE: Final = (
     Gap(kinds=_ALL, reason="quarantined or in maintenance, and silent", is_blind=False),
 )
-#: Agents up to 0.2.0 send no report, and must keep working during an upgrade.
 _UNREPORTED: Final = (
     Gap(
         kinds=tuple(COLLECTORS),
-        reason="the agent has reported no collectors: it is starting, is older, or runs none",
+        reason="the agent has reported no collectors: it is starting, or runs none",
         is_blind=False,
     ),
 )

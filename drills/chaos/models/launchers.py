@@ -243,7 +243,6 @@ class LauncherModel(ProcessModel):
                 attempt=self._start.attempt if self._start else 0,
                 site_acts=self._group.job.site_acts,
                 is_new=self._is_new,
-                takes_parts=True,
                 is_quarantined=self._is_quarantined,
                 is_broken=self.machine.is_reported_broken,
             )

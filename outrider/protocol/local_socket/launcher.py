@@ -36,8 +36,8 @@ class LauncherAnswer(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         acts: the site restarts this job itself; None from an agent that does not report it.
-        parts: the agent reads descriptions with `nodes` or `members` in place of `slots`.
-        phases: it reads a `RestartReport`. One of an earlier release would close the connection.
+        parts, phases: always true. Without them, a launcher of 0.5.0 sends no short description
+            and no `RestartReport`.
         quarantined, broken: the state of this node.
         timeouts: those of the site for the job in the hello.
         former_rank: the first one that the job had here, if the agent still keeps its copies.

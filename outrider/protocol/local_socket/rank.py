@@ -135,7 +135,7 @@ class RankAnswer:
         rack, copies_at, partners: of the node, see `outrider.snapshots.replicas.RankInfo`.
         serves: the agent may have copies of this job for other nodes to fetch.
         stacks: the agent accepts a `StackHello`.
-        node_files: the agent reads the format of `outrider.snapshots.node_files`.
+        node_files: always true. Without it, an SDK of 0.5.0 writes no node files.
         figures: the site allows reruns of this job, and needs the metrics of anomalous steps.
         replay: the site's order for this attempt.
         reserving: the copy area is still being allocated, and a second reply follows.

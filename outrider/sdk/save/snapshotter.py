@@ -359,12 +359,9 @@ class Snapshotter:
         return False
 
     def _node_files(self, fence: int) -> NodeFiles | None:
-        """Return what writes the node's entries as one file, if every agent can read that.
-
-        The agent of any node reads them when it writes the copy of a lost rank.
-        """
+        """Return what writes the node's entries as one file, once the replicas are known."""
         node = self._context.node_files
-        if node is None or not self._context.holders.found.reads_node_files:
+        if node is None or not self._context.holders.found.first:
             return None
         return replace(node, fence=fence)
 

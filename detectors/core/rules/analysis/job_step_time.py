@@ -93,14 +93,12 @@ class JobStepTime:
         ratio = limits.slow_step_ratio
         text = f"{self._streak} steps in a row take more than {ratio} times the usual {usual:.2f} s"
         usual_data = self._usual_data.value or 0.0
-        # An older SDK counts a wait for the GPU between steps as data time, but then it always has.
-        is_new = usual_data < limits.data_wait_ratio * usual
         waited = self._streak_data_seconds - self._streak * usual_data
         lost = self._streak_seconds - self._streak * usual
         share = DATA_SHARE
         if self._lacks_data is not None:
             share += -DATA_SHARE_MARGIN if self._lacks_data else DATA_SHARE_MARGIN
-        self._lacks_data = is_new and waited >= share * lost
+        self._lacks_data = waited >= share * lost
         if self._lacks_data:
             text += f": the ranks wait {data_seconds:.2f} s of each for data"
             return Slowness(text, "all_starved", seconds / usual, lacks_data=True)

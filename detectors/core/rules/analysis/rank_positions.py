@@ -92,7 +92,7 @@ class RankPositions:
         record.moved = record.dump is not None and record.dump != groups
         record.dump_t = record.dump_t if record.dump == groups else t
         record.dump = groups
-        record.groups |= {name: _without_transfers(position) for name, position in groups.items()}
+        record.groups |= groups
 
     def add_timeout(self, rank: int, groups: dict[str, GroupRecord], t: float, now: float) -> None:
         """Add what a watchdog logs in one of its two lines."""
@@ -216,16 +216,6 @@ class RankPositions:
         """
         last = [entry for entry in self._lagging.values() if not entry.waits]
         return last[0] if len(last) == 1 and not self.is_moving() else None
-
-
-def _without_transfers(record: GroupRecord) -> GroupRecord:
-    """Return a record whose numbers count only collectives.
-
-    An agent of an earlier release also sends those of sends and receives, without an operation.
-    """
-    if record.size and record.on_device is None and record.op is None:
-        return GroupRecord(size=record.size, peers=() if record.is_pending else None)
-    return record
 
 
 def name_ranks(ranks: Collection[int]) -> str:

@@ -13,7 +13,6 @@ from typing import Final
 
 from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
-from outrider.catalogue import FAULTS
 from outrider.incidents import Evidence, Verdict, VoteDetails, confirmation
 from outrider.job_keys import name_of
 from outrider.parsers.kernel.host_kernel_messages import awaited_resource
@@ -36,12 +35,6 @@ PASSING_SECONDS: Final = {
 CORRECTED_MANY: Final = 100
 CORRECTED_SOME: Final = 10
 CORRECTED_WINDOW_SECONDS: Final = 86_400.0
-#: Faults that a tool or driver may name in words. It does not show since when, or whether a job
-#: needs the part, so an operator decides.
-DIAGNOSED: Final = frozenset(
-    {name for name in FAULTS if name.startswith(("gpu.", "nic.", "storage."))}
-    | {"node.fabric", "node.memory", "node.limit"}
-)
 #: A flood of corrected errors renews its suspicion this often.
 RENEW_SECONDS: Final = 60.0
 #: A CPU that was stuck this long, or was reported this often, does not come back by itself.
@@ -210,8 +203,6 @@ class HostRule(Rule):
             case "limit":
                 reason = f"{node} has reached its limit of {payload.name}"
                 self._suspect("node.limit", node, now, (piece,), reason, event, decisive=False)
-            case "diagnosis" if payload.name in DIAGNOSED:  # from an agent of 0.1.0
-                self._diagnosis(str(payload.name), node, piece, now)
             case "shutdown":
                 self._shut_down.add(node)
             case _:
@@ -228,15 +219,6 @@ class HostRule(Rule):
             reason = f"{payload.name or 'a process'} crashed on {node}"
             self._suspect(
                 "job.app_error", node, now, (piece,), reason, "user_fault", response="watch"
-            )
-
-    def _diagnosis(self, fault: str, node: str, piece: Evidence, now: float) -> None:
-        reason = f"{node} reports: {' '.join(piece.text.split())[-160:]}"
-        if fault == "gpu.missing":  # a container without GPUs, or a scheduler's wrong count
-            self._node_or_setup(fault, node, piece, now, reason, "diagnosis")
-        else:
-            self._suspect(
-                fault, node, now, (piece,), reason, "diagnosis", response="page", decisive=False
             )
 
     def _driver_version(self, node: str, event: str, piece: Evidence, now: float) -> None:

@@ -131,11 +131,6 @@ class _StepTiming:
     nodes: Persistence[str] = field(default_factory=Persistence)
     stages: Persistence[int] = field(default_factory=Persistence)
     starved: Persistence[int] = field(default_factory=Persistence)
-    #: `step_s` of rank 0, and of the newest other rank.
-    first_seconds: float = 0.0
-    other_seconds: float = 0.0
-    #: Steps in which rank 0 did not wait between steps.
-    calm_steps: int = 0
     #: Findings about ranks and about loaders, as of the last step that had enough reports.
     of_ranks: list[_Finding] = field(default_factory=list)
     of_loaders: list[_Finding] = field(default_factory=list)
@@ -216,10 +211,6 @@ class StragglerRule:
             timing.wait[rank] = value
         if (value := payload.data_s) is not None:
             timing.data[rank] = value
-            if rank:
-                timing.other_seconds = payload.step_s or 0.0
-            else:
-                timing.first_seconds = payload.step_s or 0.0
         if len(timing.compute) == state.size and timing.compute:
             slow += self._close(state, timing, now)
         return slow
@@ -251,7 +242,6 @@ class StragglerRule:
             timing.wait.update(zip(steps.ranks, per_rank.wait_s, strict=True))
         if per_rank.data_s:
             timing.data.update(zip(steps.ranks, per_rank.data_s, strict=True))
-            timing.other_seconds = per_rank.step_s[-1] if per_rank.step_s else 0.0
 
     def _begin_attempt(self, state: JobState, before: _StepTiming | None) -> _StepTiming:
         work = state.launch, state.size
@@ -435,11 +425,6 @@ class StragglerRule:
             DATA_TIMES * max(usual, 1e-6),
         )
         starved = {rank for rank, seconds in timing.data.items() if seconds >= least}
-        if 0 not in starved:
-            timing.calm_steps += 0 in timing.data
-        elif timing.calm_steps < WINDOW and self._is_between_steps(timing):
-            # An older SDK counts all time between steps, where rank 0 waits to print its loss.
-            starved.remove(0)
         timing.starved.add(starved, len(timing.data))
         return [
             _Finding(
@@ -453,13 +438,6 @@ class StragglerRule:
             )
             for rank in sorted(timing.starved.found)[:NODES_MAX]
         ]
-
-    def _is_between_steps(self, timing: _StepTiming) -> bool:
-        """Return whether rank 0 spent its data time while the others were in their step."""
-        return (
-            self.thresholds.sees_jobs
-            and timing.first_seconds + timing.data[0] / 2 < timing.other_seconds
-        )
 
     def _judge_whole(
         self, state: JobState, timing: _StepTiming, data_seconds: float, *, is_explained: bool
