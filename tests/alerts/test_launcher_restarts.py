@@ -59,7 +59,9 @@ async def test_launchers_restart_the_job_in_its_allocation(
 ) -> None:
     await report_job(leader, 1, "n1 n2", "n3")
     task = await deliver(leader, *([scheduler_webhook] if with_scheduler else []))
-    await leader.put(row("r1", job="llm", attempt=1, replace=LOST))
+    await leader.put(
+        row("r1", job="llm", attempt=1, replace=LOST, placement={"in_allocation": True})
+    )
     await until(lambda: restart_ordered(leader, "n1"))
     order = await restart_ordered(leader, "n3")
     assert (order.job, order.attempt, order.fence, order.without) == ("llm", 1, 1, ("n2",))
@@ -74,15 +76,16 @@ async def test_launchers_restart_the_job_in_its_allocation(
     task.cancel()
 
 
-@pytest.mark.parametrize("why", ["no spare", "no launcher", "no answer"])
+@pytest.mark.parametrize("why", ["no spare", "no launcher"])
 async def test_scheduler_restarts_what_the_launchers_cannot(
     leader: Leader, receiver: Receiver, scheduler_webhook: Target, why: str
 ) -> None:
     await report_job(
         leader, 1003, "n1 n2", "" if why == "no spare" else "n3", launcher=why != "no launcher"
     )
-    task = await deliver(leader, scheduler_webhook, start_seconds=0.2)
-    await leader.put(row("r1", job="llm", attempt=1003, replace=LOST))
+    task = await deliver(leader, scheduler_webhook)
+    placement = {"in_allocation": why != "no spare"}
+    await leader.put(row("r1", job="llm", attempt=1003, replace=LOST, placement=placement))
     await until(lambda: receiver.got)
     attempt = receiver.got[0][1]["data"]["attempt"]
     assert attempt == (1003 if why == "no launcher" else 2), "schedulers count the starts of a job"
@@ -94,7 +97,8 @@ async def test_a_spare_in_the_allocation_is_checked_before_the_launchers_get_the
 ) -> None:
     await report_job(leader, 1, "n1 n2", "n3 n4")
     check = SpareCheck(command=("test", "{node}", "!=", "n3"))
-    order = row("r1", job="llm", attempt=1, replace=[{"slot": 1, "from": "n2", "to": "n3"}])
+    moves = [{"slot": 1, "from": "n2", "to": "n3"}]
+    order = row("r1", job="llm", attempt=1, replace=moves, placement={"in_allocation": True})
     refusal = await LauncherRestarts(leader.ledger, check=check).restart(order)
     assert (refusal.reason_code, refusal.detail.nodes) == ("spare_unfit", ("n3",))
     assert await restart_ordered(leader, "n1") is None

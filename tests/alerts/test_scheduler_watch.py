@@ -97,10 +97,10 @@ async def test_only_a_job_that_does_not_train_is_asked_about(leader, council, tm
     council.conditions["llm@1"] = JobCondition(
         state=Lifecycle.STALLED, launch="1", attempt=3, since=0
     )
-    job = (await view_after_a_turn(leader, slurm)).jobs["llm"]
+    job = (await view_after_a_turn(leader, slurm)).jobs["llm@1"]
     assert (job.state, job.reason, job.attempt) == ("pending", "Resources", 3)
     slurm.is_down = True
-    job = (await view_after_a_turn(leader, slurm)).jobs["llm"]
+    job = (await view_after_a_turn(leader, slurm)).jobs["llm@1"]
     assert job.state == "unknown" and "Unable to contact" in job.problem
 
 
@@ -165,7 +165,7 @@ async def test_a_jobset_whose_pods_no_deliverer_has_seen_is_read_by_the_name_tha
     council.jobs = msgspec.convert({"jobs": records}, CouncilView).jobs
     council.conditions[f"llm@{uid}"] = JobCondition(state=Lifecycle.STALLED, launch=uid)
     view = await view_after_a_turn(leader, SimpleNamespace(adapter=lambda: scheduler))
-    assert view.jobs["llm"].state == state
+    assert view.jobs[f"llm@{uid}"].state == state
 
 
 @pytest.mark.parametrize(

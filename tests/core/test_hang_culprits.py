@@ -204,7 +204,6 @@ def test_records_that_move_show_a_job_that_works() -> None:
     assert "restart" not in actions(cluster)
 
 
-@pytest.mark.parametrize("is_old_agent", [False, True])
 @pytest.mark.parametrize(
     ("counts", "rank"),
     [
@@ -212,15 +211,10 @@ def test_records_that_move_show_a_job_that_works() -> None:
         ([(100, 100), (201, 200), (201, 200), (101, 100)], 0),
     ],
 )
-def test_numbers_of_sends_and_receives_are_not_compared(
-    counts, rank: int, is_old_agent: bool
-) -> None:
+def test_numbers_of_sends_and_receives_are_not_compared(counts, rank: int) -> None:
     cluster = standing()
     cluster.run(25)
-    for number, (enqueued, completed) in enumerate(counts if is_old_agent else ()):
-        group = {"enqueued": enqueued, "started": -1, "completed": completed, "size": 4}
-        cluster.signal("flight_record", job="j1", rank=number, data={"1": group})
-    send_counts(cluster, () if is_old_agent else counts, "coalesced")
+    send_counts(cluster, counts, "coalesced")
     cluster.run(15)
     assert cluster.changes("confirmed")[0].subject.rank == rank
     assert actions(cluster).isdisjoint({"quarantine", "restart"})

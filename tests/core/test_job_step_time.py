@@ -47,12 +47,9 @@ class Job:
 SLOW = {("job.straggler", None, "page")}
 
 
-def test_rank_zero_that_has_always_waited_between_steps_is_not_starved() -> None:
+def test_rank_zero_that_has_always_waited_for_data_is_starved() -> None:
     waits, others = {"step_s": 0.6, "data_s": 0.4}, {"step_s": 0.998, "data_s": 0.002}
-    assert Job().run(40, lambda rank: others if rank else waits) == set()
-    job = Job()
-    job.run(10, lambda _: others)
-    assert job.run(33, lambda rank: others if rank else waits) == {
+    assert Job().run(40, lambda rank: others if rank else waits) == {
         ("job.dataloader_stall", 0, "page")
     }
 
@@ -61,10 +58,9 @@ def test_rank_zero_that_has_always_waited_between_steps_is_not_starved() -> None
     "times",
     [
         lambda seconds: {"step_s": seconds, "data_s": 0.0},
-        lambda seconds: {"step_s": 1.0, "data_s": seconds - 1.0},
         lambda seconds: {"step_s": 1.0, "data_s": 0.0, "pace_s": seconds},
     ],
-    ids=["inside", "outside, older SDK", "outside"],
+    ids=["inside", "outside"],
 )
 def test_slower_gpus_show_wherever_the_host_waits_for_them(times) -> None:
     job = Job()

@@ -594,7 +594,7 @@ def test_a_spare_is_free_again_once_no_order_moves_a_slot_to_it():
 
 
 def test_a_spare_that_was_removed_too_often_is_not_used_until_that_is_long_ago():
-    site = Site(spares=("s1",), lemon_count=1, lemon_days=1.0)
+    site = Site(spares=("s1",), lemon_count=1, lemon_days=1.0, drain_needs_spare=True)
     site.act(hot("s1"))
     site.release("s1")
     assert refusals(site.act(hot("n4"))) == ["limit"]
@@ -623,7 +623,7 @@ def test_spares_that_failed_their_check_are_set_aside_and_no_longer_claimed(unfi
     ],
 )
 def test_a_working_node_with_a_job_is_not_drained_while_no_spare_is_free(options, node, is_refused):
-    site = Site(**{"spares": ("s1",)} | options)
+    site = Site(**{"spares": ("s1",), "drain_needs_spare": True} | options)
     site.act(lost("n2"))
     cause = hot(node)
     [drain] = site.act(cause)

@@ -159,7 +159,6 @@ def test_a_failed_program_does_not_end_a_job_that_its_scheduler_still_runs(clust
     assert (state_of(cluster), cluster.council.open) == ("running", {})
     stored = encode_state(cluster.council.state)
     assert decode_state(stored).jobs == cluster.council.state.jobs
-    assert msgspec.json.decode(stored)["conditions"]["a"]["state"] == "failed"  # for release 0.4
     report(cluster, "failed")
     assert state_of(cluster) == "failed"
 

@@ -194,7 +194,7 @@ def test_rack_with_repeated_faults_is_left_to_operators() -> None:
 
 
 def test_working_node_is_drained_only_if_a_spare_is_free() -> None:
-    driver = CouncilDriver(a_fleet(10, spares=1))
+    driver = CouncilDriver(a_fleet(10, spares=1), drain_needs_spare=True)
     driver.vote_faulty("n0")
     driver.vote_faulty("n1", "gpu.thermal", "drain")
     assert [action.refused for action in driver.actions("drain")] == [

@@ -216,7 +216,7 @@ def test_spare_shared_by_two_jobs_is_replaced_if_its_check_fails() -> None:
 
 
 def test_refused_drains_follow_one_per_released_spare() -> None:
-    driver = shared(spares=1, brake_nodes=100)
+    driver = shared(spares=1, brake_nodes=100, drain_needs_spare=True)
     driver.council.state.recovery.claimed["n9"] = "before"
     for node in ("n1", "n2"):
         driver.vote_faulty(node, "gpu.thermal", "drain")
@@ -238,7 +238,7 @@ def test_refused_drains_follow_one_per_released_spare() -> None:
 def test_drain_follows_after_a_pause_in_which_a_spare_was_released(
     change_of_leader: bool,
 ) -> None:
-    driver = shared(spares=1)
+    driver = shared(spares=1, drain_needs_spare=True)
     driver.council.state.recovery.claimed["n9"] = "before"
     driver.vote_faulty("n1", "gpu.thermal", "drain")
     driver.command("pause")

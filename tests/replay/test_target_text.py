@@ -66,7 +66,7 @@ def test_ranges_contain_each_rank_once(ranks: set[int]) -> None:
 def test_a_notification_is_called_a_page_only_in_json(command, tmp_path) -> None:
     down = {"t": 1, "kind": "link", "node": "n5", "nic": "a", "data": {"state": "down"}}
     (trace := tmp_path / "trace").write_text(
-        f"{json.dumps(header(until=20))}\n{json.dumps(down)}\n"
+        f"{json.dumps(header(until=70))}\n{json.dumps(down)}\n"
     )
     assert " notify nic.down" in CliRunner().invoke(command, [str(trace)]).stdout
     assert '"notify"' not in CliRunner().invoke(command, ["--json", str(trace)]).stdout

@@ -234,17 +234,9 @@ def test_does_not_show_a_secret_of_the_wrong_type(tmp_path: Path) -> None:
     assert "424242" not in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    ("number", "key", "needs_spare"),
-    [
-        (0, "", True),
-        (1, "", True),
-        (2, "", True),
-        (3, "", False),
-        (3, "drain_needs_spare = true", True),
-    ],
-)
-def test_the_default_of_drain_needs_spare_follows_the_format(tmp_path, number, key, needs_spare):
+@pytest.mark.parametrize("number", [1, 3])
+@pytest.mark.parametrize(("key", "needs_spare"), [("", False), ("drain_needs_spare = true", True)])
+def test_a_drain_needs_a_spare_only_if_that_is_set(tmp_path, number, key, needs_spare):
     path = tmp_path / "site.toml"
     path.write_text(f"[site]\nformat = {number}\n[policy]\n{key}\n")
     assert site_policy(read_config(path)).drain_needs_spare is needs_spare

@@ -13,8 +13,10 @@ from outrider.system.clock import SystemClock
 
 
 def test_status_names_quarantined_nodes_and_repairs(capsys: pytest.CaptureFixture[str]) -> None:
-    cause = {"incident": "i1", "fault": "node.hung", "repair": "reboot_node"}
-    print_status(read_view(StatusView, {"out_of_service": {"n3": cause, "n4": {"incident": "i2"}}}))
+    cause = {"incident": "i1", "reason": "node.hung", "repair": "reboot_node"}
+    broken = {"state": "broken", "removal": "done"}
+    rows = {"n3": broken | cause, "n4": broken | {"incident": "i2"}}
+    print_status(read_view(StatusView, {"node_states": rows}))
     shown = capsys.readouterr().out
     assert "or quarantined: n3 (node.hung i1): reboot the node, then `outrider release n3`" in shown
     assert "n4 (incident i2): see `outrider incidents i2`" in shown
