@@ -16,7 +16,7 @@ from drills.simulate.runner import Simulation, play_again, prepare, run
 from outrider.cli.options import config_option
 from outrider.cli.terminal import Terminal, progress_bar
 from outrider.config.loader import load_struct, read_toml
-from outrider.config.policy import Policy
+from outrider.config.policy import Policy, PolicySection
 from outrider.config.site import read_config, site_policy
 from outrider.errors import InputError, MissingExtraError
 
@@ -289,12 +289,12 @@ def _make_options(options: dict[str, Any]) -> Options:
 def _read_policy(path: Path | None, site: Path | None) -> Policy:
     if path is None:
         config = read_config(site)
-        return msgspec.structs.replace(site_policy(config), mode=config.get(Policy).mode)
+        return msgspec.structs.replace(site_policy(config), mode=config.get(PolicySection).mode)
     table, text = read_toml(path)
-    if "policy" in table:
-        return load_struct(table["policy"], Policy, str(path), text, ("policy",))
-    # A file that holds only a policy may omit the section's name.
-    return load_struct(table, Policy, str(path), text)
+    where = ("policy",) if "policy" in table else ()
+    table = table.get("policy", table)
+    section = load_struct(table, PolicySection, str(path), text, where)
+    return Policy(**msgspec.structs.asdict(section), written_keys=frozenset(table))
 
 
 def _run(simulation: Simulation, *, quiet: bool) -> None:

@@ -38,7 +38,7 @@ from outrider.protocol.copy_wire import (
     send_header,
 )
 from outrider.protocol.credentials import issue_credential
-from outrider.snapshots.digest import digest
+from outrider.snapshots.digest import digest, digest_kind
 
 KEY = b"k" * 16
 
@@ -507,18 +507,18 @@ def test_a_node_writes_only_its_own_slots_and_its_part_of_the_memory(tmp_path, m
 
     def is_kept(sender, rank, slot):
         identity = ConnectedRank(job="j", slot=slot, rank=rank)
-        header = CopyHeader(
-            rank=identity, step=1, length=1, digest=digest(memoryview(b"x")), sender=sender
-        )
+        header = CopyHeader(rank=identity, step=1, streamed=1, digest=digest_kind(), sender=sender)
         with (
             socket.create_connection(("127.0.0.1", pair.port)) as connection,
             contextlib.suppress(OSError),
         ):
             nonce = receive(connection, NONCE_BYTES)
-            send_header(
-                connection, N2.copy_key(sender, "j", rank), nonce, msgspec.json.encode(header)
-            )
+            key = N2.copy_key(sender, "j", rank)
+            send_header(connection, key, nonce, msgspec.json.encode(header))
+            if connection.recv(1) != b"2":
+                return False
             connection.sendall(b"x")
+            send_header(connection, key, nonce, digest(memoryview(b"x")).encode())
             return connection.recv(1) == b"1"
         return False
 

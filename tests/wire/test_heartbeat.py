@@ -1,5 +1,7 @@
 """Encoding of heartbeats, probes, orders and acknowledgements."""
 
+from hashlib import blake2s
+
 import msgspec
 import pytest
 from hypothesis import given, settings
@@ -21,7 +23,13 @@ def test_unpacks_a_heartbeat_as_it_was_packed() -> None:
 def test_heartbeat_format_is_the_contracts() -> None:
     """Other programs rely on the format: a MessagePack array, then 16 bytes."""
     body = wire.pack_heartbeat(BEAT, (KEY,))[:-16]
-    assert msgspec.msgpack.decode(body) == [1, "n7", "0a1b2c3d", 4, 99, 123.5, 0.002]
+    assert msgspec.msgpack.decode(body) == [1, "n7", "0a1b2c3d", 4, 99, 123.5, 0.002, 0]
+
+
+def test_reads_a_heartbeat_without_a_generation_as_agents_of_0_5_send_it() -> None:
+    body = msgspec.msgpack.encode([1, "n7", "0a1b2c3d", 4, 99, 123.5, 0.002])
+    tag = blake2s(body, key=KEY, digest_size=wire.TAG_BYTES).digest()
+    assert wire.unpack_heartbeat(body + tag, (KEY,)) == BEAT
 
 
 def test_accepts_old_and_new_key_during_rotation() -> None:
