@@ -291,6 +291,7 @@ def _read_policy(path: Path | None, site: Path | None) -> Policy:
         config = read_config(site)
         return msgspec.structs.replace(site_policy(config), mode=config.get(PolicySection).mode)
     table, text = read_toml(path)
+    # A file that holds only a policy may omit the section's name.
     where = ("policy",) if "policy" in table else ()
     table = table.get("policy", table)
     section = load_struct(table, PolicySection, str(path), text, where)
