@@ -12,7 +12,7 @@ from packaging.version import Version
 from support.releases import last_release
 
 from outrider import __version__
-from outrider.cli.shell import main
+from outrider.cli.shell import GENERATORS, main
 
 ROOT = Path(__file__).resolve().parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -46,11 +46,12 @@ def test_entry_points_can_be_loaded(group: str) -> None:
 def test_commands_have_help_and_exit_with_two_on_an_unknown_option(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    words = ["generate", name] if name in GENERATORS else [name]
     with pytest.raises(SystemExit, match=r"^0$"):
-        main([name, "--help"])
+        main([*words, "--help"])
     assert "Usage" in capsys.readouterr().out
     with pytest.raises(SystemExit, match=r"^2$"):
-        main([name, "--no-such"])
+        main([*words, "--no-such"])
     assert len(capsys.readouterr().err.strip().splitlines()) == 1
 
 

@@ -396,7 +396,7 @@ def test_a_rank_without_xxhash_gets_a_copy_with_a_digest_that_it_can_check(tmp_p
     pair.sender.send_new()
     with socket.create_connection(("127.0.0.1", pair.port)) as connection:
         nonce = receive(connection, NONCE_BYTES)
-        request = {"fetch": "j", "slot": 3, "first": 0, "last": 9}  # as release 0.1.0 asks
+        request = {"fetch": "j", "slot": 3, "first": 0, "last": 9}
         send_header(connection, b"ab12", nonce, json.dumps(request).encode())
         header = receive_header(connection)
         assert header.is_signed(b"ab12", nonce) and receive(connection, 5) == b"state"

@@ -267,7 +267,7 @@ def test_all_ranks_in_their_loaders_if_their_own_nodes_say_so(node: str | None, 
     [
         ({"data": {"peer": "192.168.7.2", "peer_rank": 5}}, 5),
         ({"data": {"peer": "10.0.0.3", "peer_gpu": 1}}, 5),
-        ({"rank": 1, "data": {}}, None),  # an older agent: the rank within a communicator
+        ({"rank": 1, "data": {}}, None),  # the rank within a communicator
     ],
 )
 def test_a_process_that_ras_finds_behind_is_named_and_no_more(

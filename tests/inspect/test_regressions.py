@@ -150,10 +150,10 @@ def test_opens_no_incident(trace: list[Any], tmp_path: Path) -> None:
     assert status == 0 and all(finding["response"] in ("ignore", "watch") for finding in found)
 
 
-def test_driver_call_that_never_returns_pages(tmp_path: Path) -> None:
+def test_driver_call_that_never_returns_drains(tmp_path: Path) -> None:
     status, found = ask(tmp_path, "trace", [fleet(), call(60, 12.0), call(120, 72.0)])
     assert status == 1 and [(finding["fault"], finding["response"]) for finding in found] == [
-        ("gpu.driver_hang", "page")
+        ("gpu.driver_hang", "drain")
     ]
 
 

@@ -95,7 +95,7 @@ def ports_of(process: subprocess.Popen[str]) -> list[int]:
 
 
 def ask(port: int, *lines: dict[str, object]) -> bytes:
-    """Send lines as a launcher of an earlier release does; return the first line of the answer."""
+    """Send lines as a launcher without a secret does; return the first line of the answer."""
     with socket.create_connection(("127.0.0.1", port), SECONDS) as connection:
         connection.sendall(b"".join(json.dumps(line).encode() + b"\n" for line in lines))
         with connection.makefile("rb") as answer:
@@ -186,7 +186,7 @@ def test_nodes_that_share_nothing_are_told_what_to_do(job: Job) -> None:
 
 @pytest.mark.slow
 def test_a_launcher_obeys_no_coordinator_without_the_secret(job: Job) -> None:
-    """A stranger may take the endpoint's port first, and speak as an earlier release does."""
+    """A stranger may take the endpoint's port first, and speak as a launcher without a secret."""
     job.limits = GIVES_UP_SOON
     with socket.create_server(("127.0.0.1", job.port)) as server:
         launcher = job.start(1)
@@ -204,8 +204,7 @@ def test_a_job_that_is_to_have_no_secret_admits_launchers_without_one(job: Job) 
     launchers = [job.start(number, OUTRIDER_SECRET_FILE="none") for number in range(2)]
     job.wait_for_attempt(1)
     assert ask(job.port, {"type": "ping"}) == b"\n"
-    # As the script of an earlier release starts a spare: without the variable.
-    spare = job.start(2, f"--join=127.0.0.1:{job.port}")
+    spare = job.start(2, f"--join=127.0.0.1:{job.port}", OUTRIDER_SECRET_FILE="none")
     assert any("waits as a spare" in line for line in spare.stderr)
     assert job.finish(*launchers).count("this job has no secret") == 2
 

@@ -1,5 +1,6 @@
 """A fake agent with the protocol of docs/reference/contracts.md, and helpers of the SDK's tests."""
 
+import contextlib
 import json
 import selectors
 import socket
@@ -135,7 +136,11 @@ class FakeAgent:
         self.hellos.append(line)
         progress, copy, _ = self._files[key]
         files = {"progress": str(progress), "copy": str(copy)}
-        _send(caller, {"ok": True, "node": "n1", **files, **self.answer})
+        answer = {"ok": True, "node": "n1", **files, **self.answer}
+        paths = [answer[name] for name in ("progress", "copy", "previous") if answer.get(name)]
+        with contextlib.ExitStack() as stack:
+            opened = [stack.enter_context(open(path, "r+b")).fileno() for path in paths]
+            socket.send_fds(caller, [json.dumps(answer).encode() + b"\n"], opened)
 
 
 def _send(caller: socket.socket, answer: dict[str, Any]) -> None:

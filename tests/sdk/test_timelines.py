@@ -237,11 +237,9 @@ def test_the_snapshot_of_a_rollback_is_pruned_like_any_other_afterwards(tmp_path
     assert usable(tmp_path) == ["25.t1", "15.t1"]
 
 
-@pytest.mark.parametrize(("facts", "damaged"), [(None, True), (RELEASE_2, False)])
-def test_a_refused_rollback_leaves_no_file(tmp_path, without_torch, facts, damaged):
-    save(tmp_path, 10, facts=facts)
-    if damaged:
-        (tmp_path / "j/step-00000010" / shard_name(0, 0)).write_bytes(b"")
+def test_a_refused_rollback_leaves_no_file(tmp_path, without_torch):
+    save(tmp_path, 10)
+    (tmp_path / "j/step-00000010" / shard_name(0, 0)).write_bytes(b"")
     before = set(tmp_path.rglob("*"))
     assert command(tmp_path, "rollback", "--step=10") != 0
     assert set(tmp_path.rglob("*")) == before

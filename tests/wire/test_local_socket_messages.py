@@ -1,4 +1,4 @@
-"""The lines on an agent's socket are those that earlier releases write and read."""
+"""The lines on an agent's socket are those that the last release writes and reads."""
 
 import dataclasses
 import json
