@@ -55,7 +55,7 @@ def may_be_same(key: str, other: str) -> bool:
 def short_forms(keys: Iterable[str]) -> dict[str, str]:
     """Return key -> the job's name if no other of these jobs has it, and else the key.
 
-    An incident's `standstills` and a witness's memory have this form.
+    An incident's `standstills` have this form, and so do other tables that 0.5.0 has stored.
     """
     names = {key: name_of(key) for key in keys}
     counts = Counter(names.values())

@@ -154,7 +154,7 @@ def test_a_missing_ledger_is_one_line_and_is_not_created(
     "words",
     [
         "doctor",
-        "targets out",
+        "generate targets out",
         "deliver",
         "test",
         "journal",

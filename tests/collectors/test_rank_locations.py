@@ -15,7 +15,7 @@ class Node:
     def __init__(self, world=10_000):
         self.sent, self.slots = [], []
         self.now, self.world = 100.0, world
-        self.out = OutgoingSignals(self.sent.append, lambda: True, 0.85)
+        self.out = OutgoingSignals(self.sent.append, 0.85)
         self.reporter = MembershipReporter("n", self.slots, self.out.add)
 
     def emit(self, kind, **fields):
