@@ -293,7 +293,7 @@ class Witness:
             self.follower = FleetFollower(config.path, engine.cluster, self._set_fleet)
         self._policy = policy
         self._services = ServiceFacts()
-        self._unreached = config.get(AlertsConfig).unreached_severities(policy.format)
+        self._unreached = config.get(AlertsConfig).unreached_severities()
         self._reports: dict[str, ServiceReport] = {}
         self._direct_path = DirectPath(config.get(AlertsConfig), counts_notify=bool(policy.notify))
         self._reporter = ServiceReporter(
@@ -572,7 +572,7 @@ class Witness:
         for signal in self._scheduler_stops.signals(controls, now, self.clock.wall()):
             self._on_signal(signal)
         self.coverage.maintained = self._scheduler_stops.maintained
-        # A leader up to 0.3 names the job without its id.
+        # A job that was submitted again has another id, and gets the spares of its name.
         self.rights.assigned = {
             key: assigned.get(key, assigned[job.job])
             for key, job in self.engine.jobs.items()

@@ -116,12 +116,10 @@ async def test_kubernetes_role_grants_exactly_the_rights_needed(
             needed |= await use_all_operations(kind, "", str(token))
     owners_of_pods = {("apps", "replicasets", "get")}  # without it, they count as workloads
     assert granted_by("deploy/kubernetes/rbac.yaml") == needed | owners_of_pods
-    missing = needed - granted_by("tests/releases/rbac-0.3.0.yaml")
-    assert {resource for _, resource, _ in missing} == {"events"}, "an earlier role must still do"
 
 
 @pytest.mark.parametrize("kind", ["Job", "JobSet", "TrainJob"])
-async def test_a_job_of_release_0_3_is_restarted_without_the_right_to_events(start_kube, kind):
+async def test_a_job_is_restarted_without_the_right_to_events(start_kube, kind):
     kube, _, scheduler = await start_kube(kind)
     assert not re.search("backoffLimitPerIndex|JOBSET_NAME", f"{kube.owners}{kube.pods}")
     serve = kube._serve

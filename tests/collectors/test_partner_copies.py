@@ -38,7 +38,7 @@ from outrider.protocol.copy_wire import (
     send_header,
 )
 from outrider.protocol.credentials import issue_credential
-from outrider.snapshots.digest import digest
+from outrider.snapshots.digest import digest, digest_kind
 
 KEY = b"k" * 16
 
@@ -396,33 +396,11 @@ def test_a_rank_without_xxhash_gets_a_copy_with_a_digest_that_it_can_check(tmp_p
     pair.sender.send_new()
     with socket.create_connection(("127.0.0.1", pair.port)) as connection:
         nonce = receive(connection, NONCE_BYTES)
-        request = {"fetch": "j", "slot": 3, "first": 0, "last": 9}  # as release 0.1.0 asks
+        request = {"fetch": "j", "slot": 3, "first": 0, "last": 9}
         send_header(connection, b"ab12", nonce, json.dumps(request).encode())
         header = receive_header(connection)
         assert header.is_signed(b"ab12", nonce) and receive(connection, 5) == b"state"
     assert json.loads(header.body)["digest"] == digest(memoryview(b"state"), "blake2b_128")
-
-
-def test_an_agent_of_the_last_release_gets_the_digest_first(tmp_path):
-    pair = Pair(tmp_path)
-    got = []
-
-    def old_receiver(server):
-        for _ in range(2):
-            with server.accept()[0] as connection:
-                connection.sendall(b"n" * NONCE_BYTES)
-                header = json.loads(receive_header(connection).body)
-                if header["length"]:
-                    got.append((header["digest"], receive(connection, header["length"])))
-                connection.sendall(b"1" if header["length"] else b"0")
-
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        rank = msgspec.structs.replace(pair.rank, partner=f"127.0.0.1:{server.getsockname()[1]}")
-        (tmp_path / "n1/slots/j.3.1.json").write_bytes(msgspec.json.encode(rank))
-        threading.Thread(target=old_receiver, args=(server,), daemon=True).start()
-        pair.copy(4, b"state")
-        assert pair.sender.send_new() == 1
-    assert got == [(digest(memoryview(b"state"), "blake2b_128"), b"state")]
 
 
 @pytest.mark.parametrize("port", [0, 9472])
@@ -529,18 +507,18 @@ def test_a_node_writes_only_its_own_slots_and_its_part_of_the_memory(tmp_path, m
 
     def is_kept(sender, rank, slot):
         identity = ConnectedRank(job="j", slot=slot, rank=rank)
-        header = CopyHeader(
-            rank=identity, step=1, length=1, digest=digest(memoryview(b"x")), sender=sender
-        )
+        header = CopyHeader(rank=identity, step=1, streamed=1, digest=digest_kind(), sender=sender)
         with (
             socket.create_connection(("127.0.0.1", pair.port)) as connection,
             contextlib.suppress(OSError),
         ):
             nonce = receive(connection, NONCE_BYTES)
-            send_header(
-                connection, N2.copy_key(sender, "j", rank), nonce, msgspec.json.encode(header)
-            )
+            key = N2.copy_key(sender, "j", rank)
+            send_header(connection, key, nonce, msgspec.json.encode(header))
+            if connection.recv(1) != b"2":
+                return False
             connection.sendall(b"x")
+            send_header(connection, key, nonce, digest(memoryview(b"x")).encode())
             return connection.recv(1) == b"1"
         return False
 

@@ -13,7 +13,7 @@ from outrider.protocol import area
 from outrider.sdk.save.lost_rank import LostRank, write_lost_rank
 from outrider.sdk.save.stopped_node import StoppedNode, write_copies
 from outrider.sdk.state.rank_states import RankStates, proof_of
-from outrider.snapshots import SnapshotError, raise_fence, removal, retention, rollback_order
+from outrider.snapshots import raise_fence, removal, retention, rollback_order
 from outrider.snapshots.archive import Archive
 from outrider.snapshots.digest import digest
 from outrider.snapshots.layout import shard_name, step_folders
@@ -237,11 +237,9 @@ def test_the_snapshot_of_a_rollback_is_pruned_like_any_other_afterwards(tmp_path
     assert usable(tmp_path) == ["25.t1", "15.t1"]
 
 
-@pytest.mark.parametrize(("facts", "damaged"), [(None, True), (RELEASE_2, False)])
-def test_a_refused_rollback_leaves_no_file(tmp_path, without_torch, facts, damaged):
-    save(tmp_path, 10, facts=facts)
-    if damaged:
-        (tmp_path / "j/step-00000010" / shard_name(0, 0)).write_bytes(b"")
+def test_a_refused_rollback_leaves_no_file(tmp_path, without_torch):
+    save(tmp_path, 10)
+    (tmp_path / "j/step-00000010" / shard_name(0, 0)).write_bytes(b"")
     before = set(tmp_path.rglob("*"))
     assert command(tmp_path, "rollback", "--step=10") != 0
     assert set(tmp_path.rglob("*")) == before
@@ -274,23 +272,10 @@ def test_a_rollback_that_has_happened_is_never_replaced(tmp_path, without_torch)
 
 
 @pytest.mark.parametrize(("facts", "runs"), [(RELEASE_2, 1), (RELEASE_3, 2)])
-def test_a_rollback_that_the_jobs_sdk_would_ignore_is_refused(tmp_path, facts, runs):
+def test_the_snapshots_of_earlier_releases_are_rolled_back(tmp_path, facts, runs):
     for root in [tmp_path, tmp_path / "j/run-2"][:runs]:
         save(root, 10, 20, facts=facts)
-    with pytest.raises(SnapshotError, match="nothing is changed"):
-        order_rollback(tmp_path / "j", 10)
-    assert not (tmp_path / "j" / NAME).exists()
-    write_record(tmp_path / "j", RunRecord(21))  # it has trained with this release
-    os.utime(tmp_path / "j/RUN.json", (2**32, 2**32))
     order_rollback(tmp_path / "j", 10)
-    assert usable(tmp_path) == ["10"]
-
-
-def test_a_job_of_release_0_3_gets_a_request_that_both_releases_follow(tmp_path):
-    save(tmp_path, 10, 20, facts=RELEASE_3)
-    order_rollback(tmp_path / "j", 10)
-    request = json.loads((tmp_path / "j" / NAME).read_text())
-    assert request == {"format": 1, "step": 10, "is_done": False}
     assert usable(tmp_path) == ["10"]
 
 

@@ -57,11 +57,6 @@ def batch_request(entries: list[SpoolEntry]) -> tuple[Headers, bytes]:
     return headers, msgspec.msgpack.encode([msgspec.Raw(entry.body) for entry in entries])
 
 
-def all_read_summaries(links: list[WitnessLink]) -> bool:
-    """Return whether the witnesses that have answered read summaries of steps, and one has."""
-    return {link.reads_summaries for link in links} - {None} == {True}
-
-
 class WitnessLink:
     """Both threads for one witness.
 
@@ -128,11 +123,6 @@ class WitnessLink:
         ]
         self._batch_max = BATCH_SIGNALS_MAX
         self._last_order = 0
-
-    @property
-    def reads_summaries(self) -> bool | None:
-        """Whether the witness reads summaries of steps; None: it has not answered yet."""
-        return self._signals.names_format
 
     def start(self) -> None:
         """Start the threads."""
