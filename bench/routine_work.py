@@ -77,7 +77,7 @@ class RoutineSite:
             for index, node in enumerate(self.nodes)
         )
         return (
-            f'[site]\nmode = "act"\nnotify = true\n{fleet}'
+            f'[site]\nmode = "act"\n{fleet}'
             f'[agent]\nrun_dir = "{folder}/run"\nstate_dir = "{folder}/state"\n'
             f'copies_dir = "{folder}/copies"\n[collectors]\nkmsg_path = "{folder}/kmsg"\n'
             f'ranks_of_socket = "{folder}/none"\n'

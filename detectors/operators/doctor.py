@@ -279,7 +279,7 @@ def check_paging(checked: CheckedNode) -> Iterator[CheckResult]:
     policy = site_policy(checked.config)
     mode = policy.mode
     if mode == "observe" and not policy.notify:
-        fix = "set [site] notify = true"
+        fix = "remove notify = false from [site]"
         yield CheckResult("pages", "warn", "mode observe sends no incident", fix)
         return
     alerts = checked.config.get(AlertsConfig)

@@ -379,7 +379,6 @@ def _starter(state: Path, mode: str, ports: list[tuple[int, int]]) -> str:
 name = "local"
 # "observe": faults are recorded; "advise": actions need an approval; "act": Outrider acts by itself
 mode = "{mode}"
-notify = true
 
 [[fleet.nodes]]
 node = "{socket.gethostname()}"

@@ -295,7 +295,7 @@ class Witness:
         self._services = ServiceFacts()
         self._unreached = config.get(AlertsConfig).unreached_severities()
         self._reports: dict[str, ServiceReport] = {}
-        self._direct_path = DirectPath(config.get(AlertsConfig), counts_notify=bool(policy.notify))
+        self._direct_path = DirectPath(config.get(AlertsConfig), counts_notify=policy.notify)
         self._reporter = ServiceReporter(
             f"witness {name}", config, config.sections.keys() - _NEED_NO_RESTART, self.ledger
         )

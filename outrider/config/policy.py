@@ -314,6 +314,7 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
 class Policy(PolicySection, frozen=True, kw_only=True):
     """What the detector's core reads: `[policy]`, with the keys of `[detection]` and `[site]`."""
 
+    notify: bool = True
     #: The keys that the site file has, whatever their values are.
     written_keys: frozenset[str] = frozenset()
 

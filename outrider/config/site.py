@@ -30,9 +30,9 @@ class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     #: operators and acts after their approval, `act` acts within the limits of `[policy]`.
     mode: Literal["observe", "advise", "act"] = "observe"
     #: Whether operators are notified in every mode, so that the mode governs only actions. Then
-    #: Prometheus's rules also leave out the alerts that `[[alerts.notify]]` sends. `config init`
-    #: sets it.
-    notify: bool = False
+    #: Prometheus's rules also leave out the alerts that `[[alerts.notify]]` sends. With `false`,
+    #: the deliverer sends nothing in mode `observe`.
+    notify: bool = True
     #: Format of this file. It selects no behaviour, and can be left out. A number above 3 is
     #: refused, because a later release has written the file.
     format: int = 1
@@ -75,12 +75,9 @@ def site_policy(config: Config) -> Policy:
     """
     site = config.get(SiteSection)
     section = config.get(PolicySection).combined(site.mode, config.get(DetectionSection))
-    policy = Policy(**msgspec.structs.asdict(section), written_keys=config.policy_keys)
-    return (
-        msgspec.structs.replace(policy, notify=True)
-        if site.notify and policy.notify is None
-        else policy
-    )
+    if section.notify is None:
+        section = msgspec.structs.replace(section, notify=site.notify)
+    return Policy(**msgspec.structs.asdict(section), written_keys=config.policy_keys)
 
 
 def site_timeouts(

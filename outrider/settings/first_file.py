@@ -202,8 +202,6 @@ def configuration(answers: Answers) -> str:
         f"name = {_text(answers.name)}",
         "# observe: record faults; advise: act after an approval; act: restart jobs, within limits",
         f"mode = {_text(answers.mode)}",
-        "# Notify operators in mode observe too.",
-        "notify = true",
         "",
         "[security]  # `outrider config init` has created the keys and tokens; keep them secret",
         'node_key_file = "secrets/node-key"  # on witnesses only',

@@ -88,7 +88,7 @@ LAB = {"lab": {"nodes": ["lab-*", "n7"], "mode": "advise"}}
 def test_a_fault_replaces_the_mode_and_jobs_and_groups_only_restrict_it(settings, nodes, mode):
     guard = Limiter(policy_with(**settings))
     assert mode_of(policy_with(**settings), "node.lost", [job()], nodes) == mode
-    expected = {"act": ACTIONS, "advise": {"page"}, "observe": set()}[mode]
+    expected = {"act": ACTIONS, "advise": {"page"}, "observe": {"page"}}[mode]
     assert allowed(guard, nodes=nodes) == expected
 
 
@@ -96,9 +96,13 @@ def test_an_approval_releases_its_own_incident_only_and_not_in_mode_observe():
     guard = Limiter(policy_with(mode="advise"), approved={"i1"})
     assert allowed(guard) == ACTIONS
     assert allowed(guard, incident="i2") == {"page"}
-    assert (
-        allowed(Limiter(policy_with(mode="observe"), approved={"i1"}), is_commanded=True) == set()
-    )
+    observing = Limiter(policy_with(mode="observe"), approved={"i1"})
+    assert allowed(observing, is_commanded=True) == {"page"}
+
+
+@pytest.mark.parametrize(("mode", "expected"), [("observe", set()), ("advise", {"page"})])
+def test_a_site_can_turn_off_the_alerts_of_mode_observe_only(mode, expected):
+    assert allowed(Limiter(policy_with(mode=mode, notify=False))) == expected
 
 
 def test_a_pause_allows_nothing_but_the_snapshot_of_a_fault():

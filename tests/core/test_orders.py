@@ -464,7 +464,7 @@ def test_the_mode_of_a_fault_a_job_or_a_node_applies_to_the_actions_on_it():
 
     assert refusals(observed("n2").act(lost("n2"))) == ["mode"] * 3
     assert refusals(observed("s1").act(lost("n2"))) == [None, None, "mode"]
-    site = Site(jobs={"j1": ScopeRule(mode="observe")})
+    site = Site(jobs={"j1": ScopeRule(mode="observe")}, notify=False)
     assert refusals(site.act(incident("job.oom", "page"))) == ["mode"]
     site = Site(faults={"node.lost": FaultRule(mode="observe")})
     assert refusals(site.act(lost("n2"))) == ["mode"] * 3

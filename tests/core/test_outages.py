@@ -128,7 +128,7 @@ def test_a_refused_restart_leaves_an_incident_until_the_job_steps(
         cluster.run(2)
     standstill = carried(cluster)
     assert (standstill.gpus, standstill.since) == (4, pytest.approx(began, abs=1.0))
-    assert bool(pages(cluster)) == (why != "observe")
+    assert pages(cluster)
     start_again(cluster)
     assert shown(cluster) is None and not cluster.council.open
 

@@ -17,9 +17,10 @@ from outrider.check_nodes.command import check_nodes
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
-from outrider.config.site import read_config
+from outrider.config.site import read_config, site_policy
 from outrider.config.targets import KubernetesTarget
 from outrider.config.witness import WitnessSection
+from outrider.settings.first_file import chart_values
 from outrider.topology.in_cluster import write_configuration
 
 ROOT = Path(__file__).parents[2]
@@ -327,3 +328,14 @@ def test_the_dashboards_have_no_link_to_a_placeholder() -> None:
     ]
     assert boards
     assert not any(re.search(r'"url": "https?:', text) for text in boards)
+
+
+@pytest.mark.parametrize("site", [{}, {"notify": False}], ids=["default", "silent"])
+def test_mode_observe_sends_alerts_unless_the_site_turns_them_off(
+    site: dict[str, bool], tmp_path: Path
+) -> None:
+    values = yaml.safe_load(chart_values("lab", "http://alerts:9093"))
+    values["site"] |= site
+    (path := tmp_path / "outrider.toml").write_text(settings(render(values)))
+    policy = site_policy(read_config(path))
+    assert (policy.mode, policy.notify) == ("observe", not site)

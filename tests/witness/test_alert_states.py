@@ -227,7 +227,7 @@ async def test_a_better_diagnosis_of_a_hang_resolves_nothing(running, cause):
 
 @pytest.mark.parametrize("notifies", [True, False])
 async def test_mode_observe_touches_nothing_and_alerts_by_one_path(running, notifies):
-    async with running(mode="observe", more="notify = true\n" * notifies + PAGER) as site:
+    async with running(mode="observe", more="notify = false\n" * (not notifies) + PAGER) as site:
         site.lose_gpu()
         await site.wait(70)
         by_rules = site.metric("outrider_alert_undelivered")

@@ -6,7 +6,7 @@ site:
   # observe: record faults; advise: act after an approval; act: restart jobs within the limits.
   mode: observe
   # Whether alerts are sent in mode observe too.
-  notify: false
+  notify: true
 
 images:
   agent: outrider-agent:0.5.0

@@ -139,8 +139,8 @@ class DirectPath:
     """Follows which pagers the deliverer reaches.
 
     Args:
-        counts_notify: whether `[[alerts.notify]]` stands in for Alertmanager. A site without
-            `[site] notify` may use it for a chat, and rely on the rules for its pager.
+        counts_notify: whether `[[alerts.notify]]` stands in for Alertmanager. A site with
+            `notify = false` may use it for a chat, and rely on the rules for its pager.
     """
 
     def __init__(self, settings: AlertsConfig, *, counts_notify: bool) -> None:

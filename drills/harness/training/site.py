@@ -144,7 +144,6 @@ class Site:
         )
         return f"""# Written by `outrider drill`.
 [site]
-notify = true
 name = "drill"
 mode = "act"
 

@@ -13,8 +13,8 @@ data:
     [site]
     name = {{ .Values.site.name | toJson }}
     mode = {{ .Values.site.mode | toJson }}
-    {{- if .Values.site.notify }}
-    notify = true
+    {{- if not .Values.site.notify }}
+    notify = false
     {{- end }}
     {{- include "outrider.moreKeys" (list .Values.config "site") | indent 4 }}
 
