@@ -2,7 +2,8 @@
 
 Delivery is at least once, in the order that each row's `after` demands, with back-off and a
 circuit breaker for each target. Only the holder of the lease `deliverer` sends; others stand by.
-A row keeps its id over all attempts, so that receivers can drop repeats.
+A row keeps its id over all attempts, so that receivers can drop repeats. A page is retried for as
+long as its alert is open.
 """
 
 import asyncio
@@ -102,6 +103,12 @@ RECORDS_SECONDS: Final = 1.0
 LATE_SECONDS: Final = 10.0
 #: How long a pager counts as failing after its last attempt, seconds.
 PAGER_ERROR_SECONDS: Final = 3600.0
+#: Type of the rows that tell people of an open alert.
+PAGE: Final = "incident.confirmed"
+#: Longest wait between two attempts of a page, seconds.
+PAGE_RETRY_SECONDS: Final = 30.0
+#: How long one search for undelivered pages serves, seconds.
+UNDELIVERED_SECONDS: Final = 10.0
 #: The sections of the configuration that a deliverer reads at its start.
 _SECTIONS: Final = ("alerts", "ledger", "security", "witness")
 #: Types that are done without any target: agents write snapshots themselves, operators may use
@@ -270,11 +277,25 @@ class DelivererMetrics:
 
 @dataclass
 class Route:
-    """One target with its circuit breaker and the number of deliveries in flight."""
+    """One target with its circuit breakers and the number of deliveries in flight.
+
+    Attributes:
+        overdue_breaker: for pages beyond `attempts_max`. One that the target never accepts must
+            not hold back its other messages.
+    """
 
     sender: Sender
     breaker: CircuitBreaker
+    overdue_breaker: CircuitBreaker
     in_flight: int = 0
+
+    def is_overdue(self, row: OutboxRow) -> bool:
+        """Return whether the row is a page that has used up `attempts_max`."""
+        return row.type == PAGE and row.attempts >= self.sender.attempts_max
+
+    def breaker_of(self, row: OutboxRow) -> CircuitBreaker:
+        """Return the breaker that admits the row."""
+        return self.overdue_breaker if self.is_overdue(row) else self.breaker
 
     def accepts(self, kind: str) -> bool:
         """Return whether the target handles webhooks of this type."""
@@ -299,7 +320,10 @@ class Deliverer:
         failures = self.settings.breaker_failures
         seconds = self.settings.breaker_seconds
         self.routes = {
-            sender.name: Route(sender, CircuitBreaker(failures, seconds)) for sender in self.senders
+            sender.name: Route(
+                sender, CircuitBreaker(failures, seconds), CircuitBreaker(failures, seconds)
+            )
+            for sender in self.senders
         }
         breakers = {name: route.breaker for name, route in self.routes.items()}
         self.disabled_targets = DisabledTargets(self.ledger, breakers)
@@ -316,6 +340,8 @@ class Deliverer:
                 sender.find_work = work.of
         #: The leader's records and when they were read.
         self._records = (-inf, CouncilView())
+        #: Target -> why it lacks a page, and when that was read.
+        self._undelivered: tuple[float, dict[str, str]] = (-inf, {})
         self._in_flight: set[str] = set()
         #: Row whose attempt just ended -> (its attempts before, until when to remember it).
         self._recent: dict[str, tuple[int, float]] = {}
@@ -392,13 +418,36 @@ class Deliverer:
     def _may_send(self) -> bool:
         return time.monotonic() < self._send_until
 
-    def _failing_pagers(self) -> dict[str, str]:
-        since = time.monotonic() - PAGER_ERROR_SECONDS
-        return {
-            sender.name: Redactor(self.settings.redact).text(sender.error)
+    async def _failing_pagers(self) -> dict[str, str]:
+        now = time.monotonic()
+        if now >= self._undelivered[0] + UNDELIVERED_SECONDS:
+            self._undelivered = (now, await self._undelivered_pages())
+        errors = self._undelivered[1] | {
+            sender.name: sender.error
             for sender in self.senders
-            if isinstance(sender, Pager) and sender.error and sender.error_t > since
+            if isinstance(sender, Pager)
+            and sender.error
+            and sender.error_t > now - PAGER_ERROR_SECONDS
         }
+        return {name: Redactor(self.settings.redact).text(text) for name, text in errors.items()}
+
+    async def _undelivered_pages(self) -> dict[str, str]:
+        """Return the targets that lack the page of an open alert, each with its last error."""
+        errors: dict[str, str] = {}
+        for state in ("failed", "dead"):
+            for row in await self.ledger.list_rows(state=state):
+                route = self.routes.get(row.target)
+                if route is None or row.target in errors:
+                    continue
+                # A target of all types is a scheduler's, which may refuse what it has no use for.
+                is_needed = state == "failed" or PAGE in route.sender.types
+                if is_needed and await self._is_open_page(row):
+                    errors[row.target] = row.error
+        return errors
+
+    async def _is_open_page(self, row: OutboxRow) -> bool:
+        stored = await self.ledger.incident(row.incident) if row.type == PAGE else None
+        return stored is not None and not all(alert.is_over for alert in stored.view().all_alerts())
 
     async def _keep_lease(self) -> None:
         """Acquire the lease and renew it after each third of its duration."""
@@ -446,7 +495,7 @@ class Deliverer:
         if rows:
             await self.pause.refresh()
         started = 0
-        for row in rows:
+        for row in sorted(rows, key=self._overdue_attempts):
             if len(self._tasks) >= PARALLEL:
                 break
             if (
@@ -466,6 +515,11 @@ class Deliverer:
         elif started or len(rows) < BATCH_ROWS:
             self._batch_limit = BATCH_ROWS
 
+    def _overdue_attempts(self, row: OutboxRow) -> int:
+        """Return what sorts overdue pages last, so that they take turns as a breaker's trial."""
+        route = self.routes.get(row.target)
+        return row.attempts if route is not None and route.is_overdue(row) else 0
+
     def _is_stale(self, row: OutboxRow, now: float) -> bool:
         """Return whether the row was read from a replica that lacks our own last attempt."""
         attempts, until = self._recent.get(row.id, (-1, 0.0))
@@ -484,7 +538,7 @@ class Deliverer:
         route = self.routes.get(row.target)
         if route is None or row.dry_run:
             return True
-        return route.breaker.capacity(PARALLEL_TARGET, route.in_flight, now) > 0
+        return route.breaker_of(row).capacity(PARALLEL_TARGET, route.in_flight, now) > 0
 
     def _start(self, row: OutboxRow) -> None:
         route = self.routes.get(row.target)
@@ -649,8 +703,9 @@ class Deliverer:
         now = time.monotonic()
         if attempt.outcome == "gone":
             await self.disabled_targets.record(row.target, attempt.reason)
-        route.breaker.record(attempt.outcome, now)
-        self.metrics.breaker(row.target, route.breaker.is_open(now))
+        breaker = route.breaker if attempt.outcome == "gone" else route.breaker_of(row)
+        breaker.record(attempt.outcome, now)
+        self.metrics.breaker(row.target, route.breaker.is_open(now) or breaker.is_open(now))
         log.info(
             "delivery",
             row=row.id,
@@ -661,7 +716,14 @@ class Deliverer:
             status=attempt.status,
             reason=attempt.reason,
         )
-        is_last = attempt.outcome != "retry" or row.attempts + 1 >= route.sender.attempts_max
+        # A pager is sent the incident's present text, so what it has refused may pass later.
+        may_pass = attempt.outcome == "retry" or (
+            attempt.outcome == "refused" and isinstance(route.sender, Pager)
+        )
+        persists = may_pass and await self._is_open_page(row)
+        is_last = not persists and (
+            attempt.outcome != "retry" or row.attempts + 1 >= route.sender.attempts_max
+        )
         if is_last and (isinstance(route.sender, SchedulerSender) or row.action == "repair"):
             self._events.add(row, attempt)
         audit = (delivery_entry(row, attempt),)
@@ -671,22 +733,23 @@ class Deliverer:
                     attempt.detail, status=attempt.status, said=attempt.reason
                 )
                 await self._mark_accepted(row, detail, audit)
-            case "retry" if row.attempts + 1 < route.sender.attempts_max:
+            case _ if not is_last:
                 wait = attempt.retry_seconds
                 if wait is None:
-                    wait = self._backoff(row.attempts)
+                    wait = self._backoff(row.attempts, PAGE_RETRY_SECONDS if persists else inf)
                 await self.ledger.mark_failed(row.id, attempt.reason, wait, audit)
             case _:
                 detail = msgspec.structs.replace(attempt.detail, reason_code=attempt.reason_code)
                 await self.ledger.mark_dead(row.id, attempt.reason, detail, audit)
 
-    def _backoff(self, attempts: int) -> float:
+    def _backoff(self, attempts: int, seconds_max: float) -> float:
         """Return the wait before the next attempt, seconds: doubling, with jitter.
 
         Without jitter, all rows would hit a recovered target at the same moment.
         """
         doubled = self.settings.backoff_seconds * 2.0 ** min(attempts, 30)
-        return min(doubled, self.settings.backoff_seconds_max) * self.jitter.uniform(0.5, 1.0)
+        seconds = min(doubled, self.settings.backoff_seconds_max, seconds_max)
+        return seconds * self.jitter.uniform(0.5, 1.0)
 
 
 async def serve(config: Config) -> None:

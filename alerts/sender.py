@@ -63,7 +63,7 @@ class Sender(Protocol):
 
     Attributes:
         types: the webhook types that it handles; empty means all.
-        attempts_max: attempts before a row becomes a dead letter.
+        attempts_max: attempts before a row becomes a dead letter, unless its alert is open.
     """
 
     name: str

@@ -647,6 +647,7 @@ class ResultDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         result: a scheduler's answer: `done`, `failed`, or why there was nothing left to do;
             `attempt`, `nodes`, `kind`, `pods`, `kueue`: what it started.
         members: URL of each Alertmanager -> its answer.
+        alerts: each alert that a notification service has received -> whether its end too.
         step, manifest, path: the snapshot that was committed.
     """
 
@@ -665,6 +666,7 @@ class ResultDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     pods: int | None = None
     kueue: bool | None = None
     members: dict[str, str] | None = None
+    alerts: dict[str, bool] | None = None
     step: int | float | None = None
     manifest: str | None = None
     path: str | None = None

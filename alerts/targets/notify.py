@@ -4,6 +4,8 @@ Needs the extra `notify`.
 """
 
 import asyncio
+import dataclasses
+import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol, cast
 
@@ -17,6 +19,7 @@ from detectors.ledger.protocol import Ledger, OutboxRow
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
 from outrider.errors import InputError
+from outrider.incidents import ResultDetail
 
 #: Severity -> apprise's type of notification.
 NOTIFY_TYPES: Final = {"critical": "failure", "warning": "warning", "info": "info"}
@@ -63,6 +66,7 @@ class NotifySender(Pager):
         self._accepted: dict[str, set[str]] = {}
         #: Alert -> whether its last message was about its end.
         self._sent: dict[str, bool] = {}
+        self._locks = weakref.WeakValueDictionary[str, asyncio.Lock]()
         for number, address in enumerate(self._addresses, 1):
             if not self._make().add(address):
                 message = "is not an address that apprise supports"
@@ -79,24 +83,36 @@ class NotifySender(Pager):
             title = f"Test from Outrider of {self._site}"
             page = Page(title=title, severity="info", body="This is only a test.", labels={})
             return await self._notify(page, row.id)
+        # Each row of an incident sends all of its alerts, and after an outage all are due at once.
+        async with self._locks.setdefault(row.incident, asyncio.Lock()):
+            return await self._send_alerts(row)
+
+    async def _send_alerts(self, row: OutboxRow) -> Attempt:
         incident = await self._ledger.incident(row.incident)
         if incident is None:
             reason = "the ledger has no such incident any more"
             return Attempt(outcome="refused", reason=reason, reason_code="unknown_incident")
         attempt = _filtered("it has no alert that has begun or ended")
+        # What earlier deliverers have sent; the ledger may lack this one's newest messages.
+        sent: dict[str, bool] = {}
+        for other in await self._ledger.list_rows(incident=row.incident):
+            if other.target == self.name:
+                for name, is_over in (other.detail.alerts or {}).items():
+                    sent[name] = sent.get(name, False) or is_over
         work = await self.work_of(view := incident.view())
         for page in incident_pages(view, self._settings, self._site, self._redactor, work):
             name = alert_key(page)
             if why := self._target.why_unwanted(page.severity, page.labels.get("job", "")):
                 attempt = attempt if attempt.reason_code == "accepted" else _filtered(why)
-            elif self._sent.get(name) != page.over:
+                continue
+            if self._sent.get(name, sent.get(name)) != page.over:
                 attempt = self.note(await self._notify(page, f"{name} {page.over}"))
                 if attempt.outcome != "accepted":
-                    break
-                self._sent[name] = page.over
-                if len(self._sent) > _ROWS_MAX:
-                    del self._sent[next(iter(self._sent))]
-        return attempt
+                    return attempt
+            self._sent[name] = sent[name] = page.over
+            if len(self._sent) > _ROWS_MAX:
+                del self._sent[next(iter(self._sent))]
+        return dataclasses.replace(attempt, detail=ResultDetail(alerts=sent or None))
 
     async def _notify(self, page: Page, message: str) -> Attempt:
         accepted = self._accepted.setdefault(message, set())

@@ -146,7 +146,7 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     poll_seconds: float = 0.05
     #: Seconds until the first retry. The interval doubles with each further retry, with jitter.
     backoff_seconds: float = 0.5
-    #: Maximum interval between retries, in seconds.
+    #: Maximum interval between retries, in seconds. A page is retried after 30 s at most.
     backoff_seconds_max: float = 300.0
     #: Number of consecutive failures after which nothing is sent to a target for a while.
     breaker_failures: int = 5

@@ -36,7 +36,7 @@ class Target(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     #: Time-out of one attempt, in seconds. More than 0.
     timeout_seconds: float = 5.0
     #: Number of attempts, at least 1. Then the message becomes a dead letter, which
-    #: `outrider outbox retry` sends again.
+    #: `outrider outbox retry` sends again. A page is retried for as long as its alert is open.
     attempts_max: int = 12
 
     def __post_init__(self) -> None:
@@ -65,7 +65,7 @@ class AlertmanagerTarget(Struct, frozen=True, kw_only=True, forbid_unknown_field
     #: Time-out of one attempt, in seconds. More than 0.
     timeout_seconds: float = 5.0
     #: Number of attempts, at least 1. Then the message becomes a dead letter, which
-    #: `outrider outbox retry` sends again.
+    #: `outrider outbox retry` sends again. A page is retried for as long as its alert is open.
     attempts_max: int = 100
 
     def __post_init__(self) -> None:
@@ -99,7 +99,7 @@ class NotifyTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     #: Time-out of one attempt, in seconds. More than 0.
     timeout_seconds: float = 20.0
     #: Number of attempts, at least 1. Then the message becomes a dead letter, which
-    #: `outrider outbox retry` sends again.
+    #: `outrider outbox retry` sends again. A page is retried for as long as its alert is open.
     attempts_max: int = 12
 
     def __post_init__(self) -> None:
@@ -314,7 +314,7 @@ class CommandTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     #: Time-out of one run, in seconds. More than 0.
     timeout_seconds: float = 30.0
     #: Number of attempts, at least 1. Then the message becomes a dead letter, which
-    #: `outrider outbox retry` sends again.
+    #: `outrider outbox retry` sends again. A page is retried for as long as its alert is open.
     attempts_max: int = 5
 
     def __post_init__(self) -> None:

@@ -97,7 +97,7 @@ def _of_services(services: ServiceFacts) -> Iterator[HealthProblem]:
         text = "the deliverer is down: no order and no page is sent"
         yield HealthProblem(HealthCheck.DELIVERER, "failing", text, "restart it, and see its log")
     for name, error in services.failing_pagers.items():
-        fix = f"correct it, and try it with `{outrider_command('test', name)}`"
+        fix = f"see `outrider outbox`, and try it with `{outrider_command('test', name)}`"
         yield HealthProblem(HealthCheck.PAGER, "failing", f"{name} gets no alerts ({error})", fix)
     yield from map(unreached_problem, services.unreached_severities)
 

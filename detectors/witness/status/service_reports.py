@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -57,7 +57,7 @@ class ServiceReporter:
     async def run(
         self,
         is_active: Callable[[], bool] = lambda: True,
-        failing_pagers: Callable[[], dict[str, str]] = dict,
+        failing_pagers: Callable[[], Awaitable[dict[str, str]]] | None = None,
     ) -> None:
         """Report until cancelled, while the service `is_active`: a standby has the same entry."""
         written = None
@@ -65,13 +65,15 @@ class ServiceReporter:
             if (stamp := self._file_stamp()) != self._stamp:
                 self._stamp = stamp
                 self._of_file = await asyncio.to_thread(self._compare_file)
-            report = msgspec.structs.replace(self._of_file, pagers=failing_pagers())
             if not is_active():
                 written = None
-            elif report != written:
+            else:
                 with contextlib.suppress(LedgerError):  # the service's other work logs it
-                    await self._write(report)
-                    written = report
+                    pagers = await failing_pagers() if failing_pagers else {}
+                    report = msgspec.structs.replace(self._of_file, pagers=pagers)
+                    if report != written:
+                        await self._write(report)
+                        written = report
             await asyncio.sleep(CHECK_SECONDS)
 
     async def _write(self, report: ServiceReport) -> None:
