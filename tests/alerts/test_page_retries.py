@@ -22,8 +22,8 @@ from outrider.config.alerts import AlertsConfig
 from outrider.config.ledger import LedgerSection
 from outrider.config.site import read_config
 from outrider.config.targets import NotifyTarget
-from outrider.coverage import Coverage
-from outrider.site_health import HealthCheck
+from outrider.model.coverage import Coverage
+from outrider.model.site_health import HealthCheck
 from testbed.deliveries import Leader, row
 from testbed.stored_incidents import incident_write
 
