@@ -85,9 +85,9 @@ AREAS = {
         (
             "outrider.launcher.restart_budget",
             "detectors.core.leader.crash_loops",
-            "outrider.recovery.progress",
+            "outrider.model.recovery.progress",
             "outrider.snapshots.copy_intervals",
-            "outrider.token_bucket",
+            "outrider.base.token_bucket",
         ),
         (
             "launcher/test_restart_budget.py",
@@ -107,7 +107,7 @@ AREAS = {
         ("sdk/test_loader_positions.py", "sdk/test_resharding.py", "sdk/test_fixed_size.py"),
     ),
     "coverage": Area(
-        ("outrider.coverage", "detectors.witness.status.fleet_coverage"),
+        ("outrider.model.coverage", "detectors.witness.status.fleet_coverage"),
         ("witness/test_coverage.py",),
     ),
     "plans": Area(("detectors.core.leader.jobs.restart_plans",), ("core/test_restart_plans.py",)),

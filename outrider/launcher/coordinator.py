@@ -6,7 +6,7 @@ I/O. Times are monotonic seconds of the launcher in which the coordinator runs.
 A rank that fails ends the attempt of all ranks, because the others only wait for it. Where the site
 restarts jobs, its controller decides and the coordinator carries out its order; the survivors save
 their last step until that arrives. If no order comes, the coordinator decides with the same
-placement function and failure record (`outrider.recovery`), and with the contents of the last
+placement function and failure record (`outrider.model.recovery`), and with the contents of the last
 order.
 
 The waits for an order and for ranks to end last longer while a rank is writing a snapshot.
@@ -21,6 +21,7 @@ from typing import Final, assert_never
 
 from msgspec.structs import replace
 
+from outrider.base.rank_environment import first_attempt_in, start_of_attempt
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.deputies import DEPUTIES, choose_deputies, layout_parts, start_parts
 from outrider.launcher.messages import (
@@ -49,10 +50,9 @@ from outrider.launcher.restart_budget import (
     why_restart_is_useless,
 )
 from outrider.launcher.restart_times import DowntimeClock
+from outrider.model.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.model.recovery.placement import place
 from outrider.protocol.wire import Placement
-from outrider.rank_environment import first_attempt_in, start_of_attempt
-from outrider.recovery.failure_record import FailureRecord, NodeFailure
-from outrider.recovery.placement import place
 from outrider.snapshots.fixed_size import FixedSize
 
 #: A launcher whose connection broke may open it again within this time, seconds.

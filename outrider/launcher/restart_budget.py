@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from typing import Final
 
+from outrider.base.shell_commands import outrider_command
 from outrider.launcher.repeated_errors import HELPED_SECONDS, incurable_message
-from outrider.recovery.progress import made_progress
-from outrider.shell_commands import outrider_command
+from outrider.model.recovery.progress import made_progress
 
 #: Two attempts whose durations differ by less than this share may have failed at the same step.
 SAME_DURATION_SHARE: Final = 0.1

@@ -1,7 +1,7 @@
 """Detect crash loops by counting a job's consecutive failures; progress resets the count.
 
 A new snapshot is progress. Without one, as for a job with its own checkpoints, the steps decide
-(`outrider.recovery.progress`).
+(`outrider.model.recovery.progress`).
 """
 
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from outrider.recovery.progress import made_progress
+from outrider.model.recovery.progress import made_progress
 
 #: An attempt of which only the processes are visible has made progress after this long, seconds.
 RUNNING_SECONDS: Final = 3600.0

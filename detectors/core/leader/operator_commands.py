@@ -16,7 +16,7 @@ from outrider.incidents import (
     nodes_to_remove,
     not_released,
 )
-from outrider.refusals import RefusalKind
+from outrider.model.refusals import RefusalKind
 from outrider.signals import Subject
 
 

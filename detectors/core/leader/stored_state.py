@@ -21,7 +21,7 @@ from detectors.core.leader.council_state import (
     OrderedAction,
 )
 from detectors.core.leader.crash_loops import FailureCount
-from outrider.formats import check_format
+from outrider.base.json_types import JsonObject
 from outrider.incidents import (
     CONFIRMED,
     WITHOUT_EFFECT,
@@ -29,10 +29,10 @@ from outrider.incidents import (
     Replace,
     State,
 )
-from outrider.job_keys import by_key, job_key
-from outrider.protocol.wire import JsonObject
-from outrider.recovery.failure_record import FailureRecord
-from outrider.refusals import NEEDS_APPROVAL, ActionRefusal, RefusalKind, parse_refusal
+from outrider.model.formats import check_format
+from outrider.model.job_keys import by_key, job_key
+from outrider.model.recovery.failure_record import FailureRecord
+from outrider.model.refusals import NEEDS_APPROVAL, ActionRefusal, RefusalKind, parse_refusal
 
 
 class _Header(msgspec.Struct):

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
 from outrider.protocol.area import EACH_STEP, CopyArea
 
 #: Snapshots are pruned by the ranks that trained, which have the setting of how many to keep.

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from outrider.rank_environment import node_ranks_of
+from outrider.base.rank_environment import node_ranks_of
 from outrider.sdk.state.rank_states import check_own_folder, local_folder
 from outrider.snapshots.errors import SnapshotError
 

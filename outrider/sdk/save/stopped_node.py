@@ -17,7 +17,7 @@ import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
 from outrider.protocol.area import EACH_STEP, CopyArea, Label
 from outrider.sdk.save.writer import WriteProgress, WriteRequest, write_copy
 from outrider.snapshots.errors import SnapshotError

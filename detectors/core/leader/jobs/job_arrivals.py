@@ -16,7 +16,7 @@ from detectors.core.leader.scheduler_view import (
     without_record,
 )
 from outrider.incidents import Decision, Lifecycle, State
-from outrider.job_keys import name_of
+from outrider.model.job_keys import name_of
 from outrider.signals import JobOwner, JobPayload, PhasePayload, Signal, SnapshotPayload
 
 
