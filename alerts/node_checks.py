@@ -13,6 +13,7 @@ from alerts.schedulers.witness_client import Report
 from detectors.core.leader.council_state import NodeCheck
 from detectors.ledger.protocol import Ledger, LedgerError
 from detectors.ledger.views import read_leader_state
+from outrider.base.redaction import redact
 from outrider.base.system.site_commands import CommandResult, run_command, unsafe_value
 from outrider.config.alerts import SpareCheck
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
@@ -42,7 +43,7 @@ def result_signal(
         source="site",
         value=value,
         data={"occasion": occasion, "order": order},
-        text=result.output or result.failure,
+        text=redact(result.output or result.failure or "") or None,
     )
 
 

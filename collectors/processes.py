@@ -52,6 +52,7 @@ from outrider.base.rank_environment import (
     owner_of,
     world_of,
 )
+from outrider.base.redaction import secret_values
 from outrider.base.system.linux import pidfd_open
 from outrider.model.job_keys import job_key, may_be_same
 from outrider.signals import Signal
@@ -319,6 +320,8 @@ class Processes(Collector):
         self._programs: dict[int, _Program] = {}
         #: Ranks that use the SDK; the agent may report their end before this collector.
         self._sdk_pids: set[int] = set()
+        #: A rank's pid and start -> the values of its secret variables.
+        self._secrets: dict[tuple[int, int], tuple[str, ...]] = {}
         #: (job, attempt, rank) -> its recent exit.
         self._exits: dict[tuple[str, int, int], _Exit] = {}
         self._tree = ProcessTree(())
@@ -390,12 +393,20 @@ class Processes(Collector):
                 yield process
 
     def _found_ranks(self) -> Iterator[FoundRank]:
+        known, self._secrets = self._secrets, {}
         for root, rank in self._ranks.items():
+            key = (rank.pid, rank.start_ticks)
+            secrets = self._secrets[key] = known[key] if key in known else self._read_secrets(rank)
             launcher = self._tree.launcher_of(root)
             if launcher is not None and launcher.user != rank.user:
                 yield FoundRank(rank.job_key, launcher.user, root)  # the job's owner has started it
             program = 0 if root in self._sdk_pids else rank.pid
-            yield FoundRank(rank.job_key, rank.user, root, rank.rank, program)
+            yield FoundRank(rank.job_key, rank.user, root, rank.rank, program, secrets)
+
+    def _read_secrets(self, rank: RankProcess) -> tuple[str, ...]:
+        self.track_call("environment of a process", process=rank.pid)
+        entries = (read_text(f"{self._proc}/{rank.pid}/environ") or "").split("\0")
+        return secret_values(dict(entry.partition("=")[::2] for entry in entries))
 
     def _may_have_new_ranks(self) -> bool:
         """Return whether a rank may have started since the last call."""

@@ -3,11 +3,12 @@
 import re
 
 from alerts.webhook_schema import Data
+from outrider.base.redaction import redact
 
 
 def reason_text(order: Data) -> str:
     """Return the reason for a node: one line, the fault first: `sinfo -R` cuts it."""
-    words = " ".join((order.reason or order.explanation or "").split())
+    words = " ".join(redact(order.reason or order.explanation or "").split())
     origin = f"fence={order.fence} incident={order.incident}"
     return f"outrider {order.fault or 'order'} {origin}: {words}"[:200]
 

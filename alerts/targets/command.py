@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from alerts.redact import Redactor
 from alerts.sender import Attempt, SenderContext
 from alerts.webhook_schema import read_message
 from detectors.ledger.protocol import OutboxRow
@@ -18,7 +19,8 @@ FIELDS: Final = ("node", "job", "attempt", "fence", "incident", "fault")
 class CommandSender:
     """One command, run for each row with the webhook's body on standard input."""
 
-    def __init__(self, target: CommandTarget) -> None:
+    def __init__(self, target: CommandTarget, redactor: Redactor | None = None) -> None:
+        self._redactor = redactor or Redactor()
         self.name = target.name
         self.types = target.types
         self.attempts_max = target.attempts_max
@@ -42,7 +44,8 @@ class CommandSender:
         if (unsafe := unsafe_value(command, values)) is not None:
             return Attempt(outcome="refused", reason=unsafe, reason_code="unsafe_name")
         words = fill(command, values | {"id": row.id})
-        result = await run_command(words, self._target.timeout_seconds, row.body)
+        body = self._redactor.body(row.body)
+        result = await run_command(words, self._target.timeout_seconds, body)
         if result.status == 0:
             reason = result.output or "done"
             return Attempt(outcome="accepted", reason=reason, reason_code="accepted")
@@ -53,6 +56,6 @@ class CommandSender:
         )
 
 
-def make_sender(target: CommandTarget, _: SenderContext) -> CommandSender:
+def make_sender(target: CommandTarget, around: SenderContext) -> CommandSender:
     """Return the sender of a table; this is the kind's entry point."""
-    return CommandSender(target)
+    return CommandSender(target, Redactor(around.settings.redact))

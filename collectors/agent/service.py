@@ -18,6 +18,7 @@ from collectors.agent.copies.partner import PartnerCopies, PartnerSettings
 from collectors.agent.inventory_reports import InventoryReports
 from collectors.agent.jobs.job_metrics import JobMetrics
 from collectors.agent.jobs.job_owners import JobOwners
+from collectors.agent.jobs.job_secrets import JobSecrets
 from collectors.agent.jobs.local_socket import LocalSocketServer
 from collectors.agent.jobs.rank_stacks import StackSampler
 from collectors.agent.jobs.ranks import RankManager
@@ -190,6 +191,7 @@ class Agent:
         )
         self.order_filter = OrderFilter(self.folders.run / "orders.json")
         self.prober = Prober(self.loop, self.address, section.probe_seconds)
+        self._secrets = JobSecrets()
         self.jobs = JobMetrics(self.node, clock.monotonic)
         nodes = config.get(FleetSection).nodes
         addresses = {
@@ -276,6 +278,7 @@ class Agent:
             self.folders.save,
             lambda: self.inventory.check(self.loop.clock.monotonic()),
             self._refresh_owners,
+            lambda: self._secrets.expire(self.loop.clock.monotonic()),
             self.launcher_keys.keep_current,
         ):
             self.loop.every(UPKEEP_SECONDS, task)
@@ -313,7 +316,8 @@ class Agent:
         self.log.failure("a part of the agent failed", error)
 
     def _on_rank_found(self, rank: FoundRank) -> None:
-        self.ranks.claim_job(rank.job, rank.uid, rank.pid, is_rank=True)
+        if self.ranks.claim_job(rank.job, rank.uid, rank.pid, is_rank=True):
+            self._secrets.add(rank.job, rank.rank, rank.secrets, self.loop.clock.monotonic())
 
     def _on_plain_ranks(self, ranks: list[FoundRank]) -> None:
         if ranks != self._plain_ranks:
@@ -326,11 +330,11 @@ class Agent:
 
     def _on_collector_signal(self, signal: Signal) -> None:
         if self.ranks.on_collector_signal(signal):
-            self.outgoing.add(signal)
+            self.outgoing.add(self._secrets.redacted(signal))
 
     def _on_rank_signal(self, signal: Signal) -> None:
         # The spool first: it rejects values that cannot be sent, which would break the scrape too.
-        self.outgoing.add(signal)
+        self.outgoing.add(self._secrets.redacted(signal))
         self.jobs.observe(signal)
 
     def _on_ranks_changed(self) -> None:

@@ -42,6 +42,7 @@ class FoundRank(msgspec.Struct, frozen=True, array_like=True):
     """A process that a collector takes for a rank of the job with a key, and its user.
 
     `program`: the pid of what it runs, perhaps below a wrapper; 0: unknown, or it uses the SDK.
+    `secrets`: the values of its secret variables.
     """
 
     job: str
@@ -49,6 +50,7 @@ class FoundRank(msgspec.Struct, frozen=True, array_like=True):
     pid: int
     rank: int = 0
     program: int = 0
+    secrets: tuple[str, ...] = ()
 
 
 class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):

@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 
 from outrider.base.rank_environment import MEMORY_DIR, RUN_DIR
+from outrider.base.redaction import redact, secret_values
 from outrider.base.system.own_job import own_owner
 from outrider.base.system.safe_paths import check_listener
 from outrider.launcher.deputies import DEPUTIES
@@ -312,7 +313,7 @@ def exit_line(
         pid=pid,
         code=code,
         reason="cancelled" if ended else None,
-        error=error,
+        error=error and redact(error, secret_values(os.environ)),
         launcher_leaves=leaves,
         fence=start.fence,
     )

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from outrider.base.rank_environment import AGENT_LOCK, dump_prefix
+from outrider.base.redaction import redact, secret_values
 from outrider.base.system.own_job import own_owner
 from outrider.base.system.safe_paths import check_listener
 from outrider.protocol.area import SharedFile
@@ -183,7 +184,8 @@ class AgentConnection:
             data: plain JSON; entries that are None are left out.
         """
         known = {key: item for key, item in data.items() if item is not None}
-        event = RankEvent(kind=kind, value=value, data=known, text=text or None)
+        text = redact(text, secret_values(os.environ)) if text else None
+        event = RankEvent(kind=kind, value=value, data=known, text=text)
         self._events.append(encode(event))
 
     @property

@@ -107,7 +107,7 @@ def test_truncates_long_text() -> None:
 @pytest.mark.timeout(120)
 def test_redaction_time_is_nearly_linear(piece: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A pattern that needs quadratic time would hang for many minutes."""
-    monkeypatch.setattr("alerts.redact.TEXT_MAX", 1 << 20)
+    monkeypatch.setattr("outrider.base.redaction.TEXT_MAX", 1 << 20)
     text = piece * (1_000_000 // len(piece))
     assert Redactor().text(f"password=hunter2 {text}").startswith("password=[redacted] ")
 

@@ -670,3 +670,20 @@ def test_every_start_of_a_rank_is_watched(make_site: Callable[..., Site]) -> Non
                 for sent in witness.signals
             )
         )
+
+
+def test_no_secret_of_a_rank_leaves_the_node(make_site: Callable[..., Site]) -> None:
+    site = make_site(1, "collectors = { processes = true }")
+    variables = {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "OUTRIDER_JOB": "j1"}
+    variables |= {"OUTRIDER_AGENT": str(site.socket), "STORE_PASSWORD": "made-up-value"}
+    command = [sys.executable, "-c", "import sys; sys.stdin.read()"]
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE):
+        site.start()
+        assert site.witnesses[0].first("job").source == "processes"
+        rank = AgentClient(site.socket)
+        rank.request(HELLO)
+        text = "made-up-value https://made-up@host"
+        rank.send({"event": {"kind": "rank_error", "text": text, "data": {"error": text}}})
+        sent = site.witnesses[0].first("rank_error")
+        rank.close()
+    assert sent.text == sent.data["error"] == "[redacted] https://[redacted]@host"

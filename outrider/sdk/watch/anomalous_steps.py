@@ -7,9 +7,12 @@ reruns.
 
 import collections
 import math
+import os
 from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Any, Final, NamedTuple
+
+from outrider.base.redaction import redact, secret_values
 
 #: Steps in a report; those after a jump that are reported too; and the normal ones that end it.
 _STEPS_KEPT: Final = 12
@@ -147,5 +150,5 @@ def _describe(samples: Any, position: Any) -> str:
     if isinstance(samples, list | tuple | range):
         names = ", ".join(map(str, islice(samples, _SAMPLES_MAX)))
         samples = names + (", ..." if len(samples) > _SAMPLES_MAX else "")
-    text = " ".join(f"the samples {samples}".split())
+    text = " ".join(redact(f"the samples {samples}", secret_values(os.environ)).split())
     return text if len(text) <= _TEXT_MAX else f"{text[: _TEXT_MAX - 3]}..."

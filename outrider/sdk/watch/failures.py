@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final
 
+from outrider.base.redaction import redact, secret_values
 from outrider.sdk.log import warn_once
 
 #: The first steps compile and warm up: a median of fewer steps is not meaningful.
@@ -173,7 +174,8 @@ def _is_communication(error: BaseException) -> bool:
 
 
 def _text(error: BaseException) -> str:
-    return " ".join(f"{type(error).__name__}: {error}".split())[:_TEXT_MAX]
+    text = redact(f"{type(error).__name__}: {error}", secret_values(os.environ))
+    return " ".join(text.split())[:_TEXT_MAX]
 
 
 def describe_failure(error: BaseException) -> StepFailure:
