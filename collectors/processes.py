@@ -19,6 +19,8 @@ import time
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import chain, islice, zip_longest
+from operator import attrgetter
 from pathlib import Path
 from typing import ClassVar
 
@@ -205,7 +207,7 @@ def of_first_user(
 
     Every user can start a process with the environment of a rank, and end it. An old process can
     get that environment by `exec`, so the `users` that the agent has for a job come first, and then
-    the `known` ranks.
+    the `known` ranks. Of more than `RANKS_MAX`, each user gets an equal share.
     """
 
     def precedence(rank: RankProcess) -> tuple[bool, bool, int]:
@@ -221,8 +223,13 @@ def of_first_user(
             user != rank.user and may_be_same(key, rank.job_key) for key, user in owners.items()
         ):
             owners[rank.job_key] = rank.user
-    own = (rank for rank in ranks if rank.user == owners.get(rank.job_key))
-    return sorted(own, key=lambda rank: (rank.job, rank.rank, rank.pid))[:RANKS_MAX]
+    order = attrgetter("job", "rank", "pid")
+    by_user: dict[int, list[RankProcess]] = {}
+    for rank in sorted(ranks, key=order):
+        if rank.user == owners.get(rank.job_key):
+            by_user.setdefault(rank.user, []).append(rank)
+    in_turns = filter(None, chain.from_iterable(zip_longest(*by_user.values())))
+    return sorted(islice(in_turns, RANKS_MAX), key=order)
 
 
 def pod_uid(cgroup: str) -> str:

@@ -239,6 +239,9 @@ class Agent:
             owners=self.owners,
             kept_seconds=policy.wait_seconds + policy.init_seconds,
         )
+        self.jobs.user_of = lambda job: next(
+            (slot.rank.uid for slot in self.ranks.table if slot.rank.job == job), None
+        )
         self.server = LocalSocketServer(
             self.loop,
             self.folders.socket,

@@ -54,8 +54,7 @@ export MASTER_ADDR
 export OUTRIDER_ATTEMPT=$((SLURM_RESTART_COUNT + 1))
 # A new port for each attempt: no rank of an old attempt can join the new store.
 export MASTER_PORT=$((29400 + SLURM_RESTART_COUNT % 64))
-# Each node's agent has its own socket ([agent] run_dir); it answers root and those that [agent] users
-# names.
+# Each node's agent has its own socket ([agent] run_dir).
 srun $how --wait=0 bash -c 'export OUTRIDER_AGENT=/run/outrider/$SLURMD_NODENAME/agent.sock \
     OUTRIDER_SLOT=$SLURM_PROCID RANK=$SLURM_PROCID WORLD_SIZE=$SLURM_NTASKS \
     LOCAL_RANK=$SLURM_LOCALID; exec python train.py'

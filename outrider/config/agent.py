@@ -95,7 +95,7 @@ class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     #: Names or numeric IDs of users whose processes may connect to the agent's socket, besides root
     #: and the agent's own user. `"@GROUP"` allows the processes with a group, by its name or ID (of
     #: more than 256 groups, only the primary one counts), and `"*"` all users (`security.md`).
-    users: tuple[str | int, ...] = ()
+    users: tuple[str | int, ...] = ("*",)
     #: Collectors to switch on or off by name. `collect` applies to those that are not listed.
     collectors: dict[str, bool] = {}
     #: Whether to run collectors that `collectors` does not list. A collector runs only where its

@@ -165,3 +165,13 @@ def test_overhead_and_steps_at_risk_are_those_of_the_worst_rank() -> None:
     assert bench.read("outrider_job_overhead_ratio") == 0.009
     assert bench.read("outrider_job_steps_at_risk", lost="rank") == 2
     assert bench.read("outrider_job_steps_at_risk", lost="node") == 17
+
+
+def test_the_many_jobs_of_one_user_do_not_displace_that_of_another() -> None:
+    bench = Bench()
+    bench.metrics.user_of = {"llm": 1000}.get
+    bench.observe("step", 7, job="llm", step_s=1.0)
+    for number in range(2 * JOBS_MAX):
+        bench.now += 1.0
+        bench.observe("process_exit", 1, job=f"j{number}", user=1001)
+    assert bench.read("outrider_job_step", job="llm") == 7

@@ -19,8 +19,9 @@ from collectors.agent.base.state import set_aside_foreign
 from collectors.agent.jobs.local_socket import LocalSocketServer
 from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.ranks import RankManager
-from collectors.processes import ProcessInfo, RankProcess, of_first_user, select_ranks
+from collectors.processes import RANKS_MAX, ProcessInfo, RankProcess, of_first_user, select_ranks
 from outrider.base.system.clock import ManualClock
+from outrider.config.agent import AgentSection
 from outrider.launcher.agent_link import AgentLink
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
@@ -95,7 +96,7 @@ def test_the_lines_of_one_user_do_not_delay_heartbeats(tmp_path: Path) -> None:
 @as_root
 @pytest.mark.parametrize(
     ("users", "is_allowed"),
-    [((), False), ((1,), False), (("@78",), False), (("@77",), True), (("*",), True)],
+    [((), False), ((1,), False), (("@78",), False), (("@77",), True), (AgentSection().users, True)],
 )
 async def test_a_launcher_is_allowed_by_its_group_or_learns_why_not(users, is_allowed) -> None:
     loop = EventLoop(print)
@@ -183,3 +184,9 @@ def test_a_folder_that_a_user_made_first_does_not_keep_the_agent_from_starting()
         (shared / "outrider").mkdir()
         set_aside_foreign(shared / "outrider")
         assert (shared / "outrider").exists(), "root's own folder stays"
+
+
+def test_the_many_processes_of_one_user_hide_no_rank_of_another() -> None:
+    many = [RankProcess("a", rank, pid=100 + rank, start_ticks=5, user=1001) for rank in range(999)]
+    own = [RankProcess("z", rank, pid=10 + rank, start_ticks=9, user=1000) for rank in range(8)]
+    assert of_first_user([*many, *own]) == [*many[: RANKS_MAX - len(own)], *own]

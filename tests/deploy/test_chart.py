@@ -16,6 +16,7 @@ from alerts.rules.prometheus import rule_file
 from outrider.cli.check_nodes.command import check_nodes
 from outrider.cli.settings.first_file import chart_values
 from outrider.cli.topology.in_cluster import write_configuration
+from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
@@ -60,13 +61,12 @@ def render(values: dict[str, Any]) -> list[dict[str, Any]]:
     return [part for text in texts for part in yaml.safe_load_all(text) if part]
 
 
-@pytest.mark.parametrize("users", [[], [1000]])
-def test_the_notes_warn_while_only_root_may_use_the_agent(users: list[int]) -> None:
-    helm = pytest.importorskip("helm_python.chart")
-    with helm.Chart.load(CHART) as chart:
-        files = chart.render({"agent": {"users": users}}, name="outrider", namespace="monitoring")
-    (notes,) = (text for name, text in files.items() if name.endswith("NOTES.txt"))
-    assert ("agent.users" in notes) == (not users)
+@pytest.mark.parametrize(("users", "allowed"), [([], ("*",)), ([1000], (1000,))])
+def test_all_users_may_use_the_agent_unless_some_are_listed(
+    users: list[int], allowed: tuple[object, ...], tmp_path: Path
+) -> None:
+    (path := tmp_path / "outrider.toml").write_text(settings(render({"agent": {"users": users}})))
+    assert read_config(path).get(AgentSection).users == allowed
 
 
 def test_the_agent_requests_its_budget_for_copies() -> None:

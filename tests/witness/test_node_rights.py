@@ -319,3 +319,14 @@ def test_an_exit_also_waits_for_its_job_if_agents_share_a_token():
     assert site.wait(1) == []
     site.send(None, description("n1", "n2"))
     assert [signal.kind for signal in site.wait(1)] == ["process_exit"]
+
+
+def test_the_users_of_a_full_node_get_equal_shares_of_its_jobs() -> None:
+    site = Site()
+
+    def admitted(user: int) -> int:
+        names = (f"{user}-{number}" for number in range(2 * JOBS_OF_NODE_MAX))
+        reports = (membership(0, world=1, job=name, user=user) for name in names)
+        return sum(bool(site.send("n1", report)) for report in reports)
+
+    assert (admitted(1000), admitted(1001)) == (JOBS_OF_NODE_MAX, JOBS_OF_NODE_MAX // 2)

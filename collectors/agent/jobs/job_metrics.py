@@ -38,7 +38,8 @@ class _Rank:
 
 
 class _Job:
-    def __init__(self) -> None:
+    def __init__(self, user: int | None) -> None:
+        self.user = user
         self.attempt = 0
         self.updated_at = 0.0
         self.ranks: dict[int, _Rank] = {}
@@ -79,6 +80,8 @@ class JobMetrics:
     def __init__(self, node: str, clock: Callable[[], float]) -> None:
         self._node = node
         self._clock = clock
+        #: Returns the user of a job whose signal names none.
+        self.user_of: Callable[[str], int | None] = lambda job: None
         self._jobs: dict[str, _Job] = {}
         self._lock = threading.Lock()
 
@@ -87,7 +90,7 @@ class JobMetrics:
         if signal.job is None or signal.rank is None or signal.kind not in _OBSERVERS:
             return
         with self._lock:
-            job = self._job(signal.job)
+            job = self._job(signal.job, signal.data.get("user"))
             attempt = signal.data.get("attempt")
             if isinstance(attempt, int) and attempt != job.attempt:
                 if attempt < job.attempt:
@@ -115,11 +118,13 @@ class JobMetrics:
                     samples.setdefault(metric, []).append((all_labels, value))
         return [metric_family(metric, found) for metric, found in samples.items()]
 
-    def _job(self, name: str) -> _Job:
+    def _job(self, name: str, user: int | None) -> _Job:
         if name not in self._jobs:
-            while len(self._jobs) >= JOBS_MAX:
-                del self._jobs[min(self._jobs, key=lambda known: self._jobs[known].updated_at)]
-            self._jobs[name] = _Job()
+            if len(self._jobs) >= JOBS_MAX:  # the user with most jobs loses the oldest
+                counts = Counter(job.user for job in self._jobs.values())
+                rank = {key: (-counts[job.user], job.updated_at) for key, job in self._jobs.items()}
+                del self._jobs[min(rank, key=rank.__getitem__)]
+            self._jobs[name] = _Job(self.user_of(name) if user is None else user)
         return self._jobs[name]
 
 

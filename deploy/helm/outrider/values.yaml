@@ -56,8 +56,8 @@ agent:
   nodeSelector: {}
   tolerations:
     - operator: Exists
-  # Users whose jobs may use the agent, by number; "@NUMBER" is a group, and "*" is everyone. Root always
-  # may. The jobs of other users are neither watched nor recovered.
+  # Users whose jobs may use the agent, by number; "@NUMBER" is a group. Root always may.
+  # Empty: all users.
   users: []
   # Folders on every node that are probed for hanging storage, such as /mnt/checkpoints.
   mounts: []

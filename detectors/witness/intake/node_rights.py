@@ -167,7 +167,7 @@ class NodeRights:
         report = typed_job(signal)
         if report is None:
             self.refused["malformed_job"] += 1
-        elif not self._make_room(node, job, now):
+        elif not self._make_room(node, job, report.data.get("user") or 0, now):
             self.refused["too_many_jobs"] += 1
         else:
             new = self._note(node, report, now)
@@ -338,8 +338,11 @@ class NodeRights:
 
     # --- reports of jobs ---
 
-    def _make_room(self, node: str, job: str, now: float) -> bool:
-        """Return whether a node may report a job, if need be in place of one that is over."""
+    def _make_room(self, node: str, job: str, user: int, now: float) -> bool:
+        """Return whether a node may report a job.
+
+        If need be it replaces one that is over, or the newest of the user who has most.
+        """
         own_reports = self._reported_by.get(node)
         if own_reports is None or job in own_reports or len(own_reports) < JOBS_OF_NODE_MAX:
             return True
@@ -349,7 +352,14 @@ class NodeRights:
             if key not in self._jobs or self._is_over(key):
                 self._forget(node, key)
                 return True
-        return False
+        by_user: dict[int, list[str]] = {}
+        for key in own_reports:
+            if (report := self._reports.get(key, _NO_REPORTS).get(node)) is not None:
+                by_user.setdefault(report.user, []).append(key)
+        most = max(by_user.values(), key=len, default=[])
+        if is_unfair := len(most) > len(by_user.get(user, ())) + 1:
+            self._forget(node, most[-1])
+        return is_unfair
 
     def _forget(self, node: str, job: str) -> None:
         """Forget a node's report of a job, and what waits with it."""
