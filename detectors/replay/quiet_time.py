@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from math import ceil, inf
 from typing import Final
 
+from detectors.core.cluster.phase_limits import phase_limit
 from detectors.core.leader.council import Council
 from detectors.core.leader.incidents.lifecycle import UNVOTED_SECONDS
 from detectors.core.leader.orders.action_limits import HOUR
@@ -99,7 +100,7 @@ class QuietTime:
         for engine in self._engines:
             for job in engine.cluster.jobs.values():
                 limits += [
-                    job.phase_limit(phase, policy, in_first_steps=job.first_steps_left > 0)
+                    phase_limit(job, phase, policy, in_first_steps=job.first_steps_left > 0)
                     for phase in (job.phase or "init", "train")
                 ]
                 limits.append(policy.hang_steps * (job.steps.value or 0.0))

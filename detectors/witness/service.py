@@ -20,7 +20,7 @@ import structlog
 from aiohttp import web
 from msgspec.structs import replace
 
-from detectors.core.cluster.state import ENDED_SECONDS
+from detectors.core.cluster.job_state import ENDED_SECONDS
 from detectors.core.leader.council import Council
 from detectors.core.leader.modes import mode_of
 from detectors.core.rules.hosts.heartbeats import ignored_heartbeats

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.council import Council
 from detectors.core.leader.orders.action_limits import DAY, HOUR
 from detectors.core.leader.orders.requests import OrderRequest

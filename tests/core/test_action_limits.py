@@ -4,7 +4,8 @@ import msgspec
 import pytest
 from support.votes import make_vote
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.council_state import CouncilState, Guard, RecoveryRecord
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.orders.action_limits import ActionLimiter

@@ -2,7 +2,7 @@
 
 import pytest
 
-from detectors.core.cluster.state import FIRST_STEPS
+from detectors.core.cluster.job_state import FIRST_STEPS
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy, ScopeRule
 from outrider.incidents import Lifecycle

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Events, ExitCause, Handler, Rule, RuleContext
 from detectors.core.witness import engine
 from detectors.core.witness.rule_list import RuleList

@@ -93,7 +93,7 @@ def remembered(engine: Engine) -> object:
     rules = next(rule for rule in engine.rules if isinstance(rule, StepRules))
     pace, series = rules.step_times._step_times.get("j"), rules.loss._series.get("j")
     return (
-        (state.rank_step, state.rank_began, state.newest, engine.next_deadline()),
+        (state.rank_step, state.rank_alive_t, state.is_new_step, engine.next_deadline()),
         pace and (pace.compute, pace.wait, pace.data, pace.stage, pace.seconds, pace.other_seconds),
         series and (series.rank_losses, series.rank_norms),
         series and (series.changing, series.frozen, series.bad_norms, series.scale),

@@ -11,7 +11,8 @@ import msgspec
 import pytest
 from witness_doubles import FLEET, FakeEngine, RecentWithEngine
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.council import Council
 from detectors.core.leader.jobs.job_controller import KEPT_SECONDS
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView

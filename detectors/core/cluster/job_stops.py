@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.window import NEVER
 from outrider.config.policy import Policy
 from outrider.incidents import JobStop, StopKind
@@ -32,7 +32,7 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         since = state.failed_t
     elif hangs or state.recalled_hang:
         kind = "hang"
-        since = state.moved_t
+        since = state.hang_clock_start_t
     elif state.phase == "end" and state.job.launcher:  # its allocation ends with its last rank
         kind = "finished"
         since = state.phase_t
@@ -47,7 +47,7 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         incarnation=state.incarnation,
         seconds=round(max(0.0, now - since), 3),
         step_seconds=state.steps.value or 0.0,
-        has_seen_progress=state.progress_t != NEVER,
+        has_seen_progress=state.last_progress_t != NEVER,
         ranks_left=0 if has_ended_unseen else ranks_left,
         is_unseen=has_ended_unseen,
         launchers_left=state.launchers_left,
@@ -61,7 +61,7 @@ def pause_seconds(policy: Policy, step_seconds: float) -> float:
 
 def _quiet_since(state: JobState) -> float:
     """Return when a job last made progress, or when this witness first heard of its attempt."""
-    return state.began_t if state.progress_t == NEVER else state.progress_t
+    return state.attempt_start_t if state.last_progress_t == NEVER else state.last_progress_t
 
 
 def _is_quiet(state: JobState, policy: Policy, now: float) -> bool:

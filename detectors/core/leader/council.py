@@ -10,7 +10,8 @@ from typing import Final, get_args, get_type_hints
 
 import msgspec
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.stored_votes import with_keys
 from detectors.core.cluster.thresholds import HINDSIGHT, LIVE
 from detectors.core.leader.council_state import CouncilState

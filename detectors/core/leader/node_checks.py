@@ -8,7 +8,7 @@ Once a node that failed its test is out of service, its job may be restarted aga
 from collections.abc import Iterator
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.council_state import NodeCheck
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController

@@ -1,6 +1,6 @@
 """Record operators' commands as facts. The controllers then ask for what follows from them."""
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.incidents.causality import is_commanded
 from detectors.core.leader.incidents.incident_store import IncidentStore

@@ -9,7 +9,7 @@ from typing import Final, Literal, Protocol
 
 import msgspec
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from outrider.model.job_keys import from_short_form, id_of, job_id_of, job_key, name_of
 
 #: `partial`: some of its pods run, and hold their GPUs while the others wait. `cancelled`: by a
@@ -278,5 +278,5 @@ class SchedulerViews:
         """Return what its scheduler reports of a job's present attempt; None: nothing."""
         job = self._jobs.get(state.key)
         if job is not None and job.reported_t is not None:
-            return job if job.is_reported_since(state.began_t) else None
+            return job if job.is_reported_since(state.attempt_start_t) else None
         return job if job is not None and job.attempt == state.attempt else None

@@ -10,7 +10,8 @@ from math import inf
 from typing import Any, ClassVar
 
 from detectors.core.cluster.engine_memory import EngineMemory
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.rules.suspicions import SuspicionTable
 from outrider.config.policy import Policy
 from outrider.incidents import Evidence

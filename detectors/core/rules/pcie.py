@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 from msgspec import structs
 
-from detectors.core.cluster.state import GpuIndex
+from detectors.core.cluster.gpu_index import GpuIndex
 from detectors.core.cluster.table_quotas import TableReserve
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from outrider.incidents import DISK_LINK, confirmation

@@ -6,7 +6,8 @@ drained node, and is restarted only if it fails.
 
 from msgspec.structs import replace
 
-from detectors.core.cluster.state import ENDED_SECONDS, ClusterState, JobState
+from detectors.core.cluster.job_state import ENDED_SECONDS, JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.window import NEVER
 from outrider.incidents import Vote
 from outrider.signals import Subject
@@ -21,7 +22,7 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     listed = cluster.jobs_on(str(gpu.node))
     # One whose ranks have only just ended may be the one that was hit.
     fault_t = vote.t if vote.details.since is None else vote.details.since
-    newest_t = max([fault_t - ENDED_SECONDS, *(state.began_t for state in listed)])
+    newest_t = max([fault_t - ENDED_SECONDS, *(state.attempt_start_t for state in listed)])
     jobs = cluster.latest_on(str(gpu.node), newest_t)
     uses = {state.key: _uses(state, gpu, cluster) for state in listed}
     has_had_other = _left_t(str(gpu.node), cluster, fault_t - ENDED_SECONDS) >= newest_t

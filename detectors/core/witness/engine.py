@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from detectors.core.cluster.engine_memory import EngineMemory
-from detectors.core.cluster.state import ClusterState, observed_t
+from detectors.core.cluster.job_state import observed_t
+from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.thresholds import HINDSIGHT, LIVE, Thresholds
 from detectors.core.rules.base import Deadline, Handler, RuleContext
 from detectors.core.rules.hosts.heartbeats import HeartbeatRule

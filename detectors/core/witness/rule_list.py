@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from math import inf
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Events, ExitCause, ExitLead, Handler, LateNode, Rule
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import Payload, Signal, StepPayload

@@ -5,8 +5,8 @@ from math import inf
 from msgspec.structs import replace
 
 from detectors.core.cluster.engine_memory import EngineMemory, KnownJob
+from detectors.core.cluster.job_state import ENDED_SECONDS, JobState
 from detectors.core.cluster.job_stops import job_stop
-from detectors.core.cluster.state import ENDED_SECONDS, JobState
 from detectors.core.cluster.window import NEVER, Arrivals
 from detectors.core.rules.base import Rule, RuleContext
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
@@ -112,7 +112,7 @@ class WitnessViews(Rule):
                 continue
             if (stop := self._stop_of(state, now)) is not None:
                 self._stops[state.key] = stop
-            elif state.progress_t > NEVER and not self._hangs.is_hung(state, now):
+            elif state.last_progress_t > NEVER and not self._hangs.is_hung(state, now):
                 moving.append(state.key)
         since = now - self.policy.heartbeat_timeout / 2
         quiet, never_seen = self._arrivals.quiet(since), self._arrivals.unheard(since)

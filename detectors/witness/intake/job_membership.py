@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from detectors.core.cluster.state import RANK_SOURCES
+from detectors.core.cluster.job_state import RANK_SOURCES
 from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.witness.intake.job_descriptions import MEMBERS_MAX, WORLD_MAX, Slots
 from outrider.model.fleet import Job

@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 import msgspec
 import structlog
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.orders.gate import FENCE_LEAD_MAX

@@ -14,7 +14,8 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from detectors.core.cluster.state import RANK_SOURCES, ClusterState, JobState
+from detectors.core.cluster.job_state import RANK_SOURCES, JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.table_quotas import eviction_candidates, job_capacity
 from detectors.ledger.views import JobStatus, read_view
 from detectors.witness.intake.job_descriptions import Slots

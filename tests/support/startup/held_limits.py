@@ -65,12 +65,12 @@ def hold_hangs(module):
     @_around(module.HangRule, "_stacks")
     def count(plain, rule, signal, *args):
         if state := rule.cluster.jobs.get(signal.job):
-            answers[state.key, state.progress_t][signal.node] += 1
+            answers[state.key, state.last_progress_t][signal.node] += 1
         plain(rule, signal, *args)
 
     @_around(module.HangRule, "_suspect")
     def suspect(plain, rule, state, *args):
-        counts = answers[state.key, state.progress_t]
+        counts = answers[state.key, state.last_progress_t]
         has_stacks = all(counts[node] >= STACK_ANSWERS for node in state.node_ranks)
         hangs = has_stacks and _fault(f"hang-{state.attempt}").exists()
         if hangs or any(map(is_down, state.node_ranks)):

@@ -5,7 +5,8 @@ a fact with evidence and a diagnosis: the controllers read it, and it orders not
 """
 
 from detectors.core.cluster.job_starts import is_of_earlier_epoch
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.thresholds import LIVE, Thresholds
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.incidents.causality import (
@@ -272,7 +273,7 @@ class IncidentStore:
         bystanders = {job for details in known for job in details.bystanders or ()}
         if vote.culprit == "gpu" and _gpu_of(vote.subject) is not None:
             # As in `note_start`, for the starts that the leader has heard before this older vote.
-            later = (job for job in self.cluster.jobs_on(str(node)) if job.began_t > vote.t)
+            later = (job for job in self.cluster.jobs_on(str(node)) if job.attempt_start_t > vote.t)
             beside = {job.key for job in later if self._starts_beside(job, str(node))}
             bystanders |= beside - names - incident.jobs.keys()
         if not is_about_job(vote):

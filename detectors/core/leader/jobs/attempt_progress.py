@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from detectors.core.cluster.state import FIRST_STEPS, JobState
+from detectors.core.cluster.job_state import FIRST_STEPS, JobState
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.crash_loops import AttemptSteps
 from detectors.core.leader.incidents.quorum import Quorum
@@ -68,7 +68,7 @@ class AttemptProgress:
 
     def count_failure(self, state: JobState, now: float) -> None:
         """Count the failure of a job's present attempt, once however often it is reported."""
-        unseen_seconds = 0.0 if state.reported else now - state.began_t
+        unseen_seconds = 0.0 if state.reported else now - state.attempt_start_t
         count = self._known.job(state.key).failures
         if self.gets_cold_retry(state):
             count.attempt = state.attempt
@@ -86,6 +86,8 @@ class AttemptProgress:
         was_starting, record.is_starting = record.is_starting, self.is_starting(state)
         if was_starting and self.has_steps(state):
             longest = self._known.start_seconds
-            longest[state.run] = max(longest.pop(state.run, 0.0), round(now - state.began_t, 1))
+            longest[state.run] = max(
+                longest.pop(state.run, 0.0), round(now - state.attempt_start_t, 1)
+            )
             if len(longest) > RUNS_MAX:
                 del longest[next(iter(longest))]

@@ -2,7 +2,7 @@
 
 import heapq
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.council_state import JobRecord
 from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.incidents.incident_store import IncidentStore
@@ -115,7 +115,7 @@ class JobArrivals:
             return
         record = self._known.job(state.key)
         if state.started_over:
-            record.began_t = state.began_t
+            record.began_t = state.attempt_start_t
         if state.follows_a_run:
             # The snapshots of the next run have lower steps, and are progress all the same.
             state.follows_a_run = False
@@ -161,11 +161,11 @@ class JobArrivals:
         record.is_attached |= state.reported or not state.is_adopted
         if state.attempt > record.attempt:
             record.attempt = state.attempt
-            record.began_t = state.began_t
+            record.began_t = state.attempt_start_t
             record.is_inactive = False
             record.stopped_by = ""
         elif state.attempt == record.attempt:
-            state.began_t = record.began_t
+            state.attempt_start_t = record.began_t
             state.is_inactive = record.is_inactive
 
     def _forget(self, job: str, now: float, successor: JobState | None = None) -> list[Decision]:

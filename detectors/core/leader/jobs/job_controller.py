@@ -12,7 +12,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.council_state import NewestRestart, OrderedAction
 from detectors.core.leader.incidents.causality import (
     is_about_job,
@@ -460,7 +460,7 @@ class JobController:
         if state is None or state.attempt <= attempt or self._known.job(job).is_attached:
             return False
         has_failed = self._known.trouble_of(job) or self.outages.causes_of_attempt(state)
-        return not has_failed and now >= state.began_t + RUNNING_SECONDS
+        return not has_failed and now >= state.attempt_start_t + RUNNING_SECONDS
 
     # --- results ---
 

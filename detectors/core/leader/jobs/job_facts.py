@@ -2,7 +2,8 @@
 
 from math import inf
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.phase_limits import job_limit, phase_limit
 from detectors.core.leader.council_state import NewestRestart
 from detectors.core.leader.incidents.causality import is_about_job, is_commanded, is_program_error
 from detectors.core.leader.incidents.incident_store import IncidentStore
@@ -152,20 +153,20 @@ class FactFinder:
         if stop is not None:
             return round(now - stop.seconds, 3)
         if is_starting:
-            return state.began_t
+            return state.attempt_start_t
         return known.since if known and is_same_attempt else now
 
     def _phase_seconds(self, state: JobState, stop: JobStop | None, is_starting: bool) -> float:
         """Return how long a job may go without progress now. Its end may take as long as a save."""
         if stop is not None and stop.kind == "finished":
-            return state.limit("checkpoint", self._policy.checkpoint_seconds)
+            return job_limit(state, "checkpoint", self._policy.checkpoint_seconds)
         if stop is not None and stop.limit_seconds:
             return stop.limit_seconds
         phase = state.phase or "init"
         if phase in ("init", "compile") and not is_starting:
             phase = "train"  # the council gets phases, but not the steps that end them
         in_first_steps = self._progress.is_in_first_steps(state)
-        return state.phase_limit(phase, self._policy, in_first_steps=in_first_steps)
+        return phase_limit(state, phase, self._policy, in_first_steps=in_first_steps)
 
     def _is_saving(self, state: JobState, restart: NewestRestart) -> bool:
         answer = self._gate.answer(restart.incident, "snapshot", state.key, state.attempt)

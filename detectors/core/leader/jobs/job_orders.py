@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.council_state import NewestRestart
 from detectors.core.leader.incidents.causality import is_commanded
 from detectors.core.leader.incidents.incident_store import IncidentStore

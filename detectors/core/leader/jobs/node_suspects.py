@@ -7,7 +7,7 @@ ranks between nodes, whether the site or the job's launchers decided it.
 from collections.abc import Collection
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.attempt_progress import AttemptProgress
@@ -66,14 +66,14 @@ class NodeSuspects:
         is_unseen = len(newcomers) == 1 and not state.job.launcher and node not in newcomers
         if is_unseen:
             ranks = state.node_ranks.get(min(newcomers), ())
-            has_waited = now - state.began_t >= PEER_WAIT_SECONDS
+            has_waited = now - state.attempt_start_t >= PEER_WAIT_SECONDS
             is_unseen = has_waited and state.rank_phase.keys().isdisjoint(ranks)
         record = job.first_failures = job.first_failures or FailureRecord()
         record.window_seconds = window_seconds
         failure = NodeFailure(
             min(newcomers) if is_unseen else node,
             now,
-            ran_seconds=now - state.began_t,
+            ran_seconds=now - state.attempt_start_t,
             symptom=f"{symptom} {incident.details.exit_code or ''}",
         )
         dead = (incident.details.dead_ranks or {}).get(state.key, ())

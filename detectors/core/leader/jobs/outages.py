@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
+from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.job_stops import pause_seconds
-from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import Outage
 from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
@@ -231,7 +231,9 @@ class Outages:
         has_exits = 2 * sum(not lacks_exits(stop) for stop in stops) > len(up)
         if has_exits or self._is_moving(state, now) or (state.reported and not up):
             return None
-        known_seconds = now - (restart.decided_t if restart else max(state.began_t, state.phase_t))
+        known_seconds = now - (
+            restart.decided_t if restart else max(state.attempt_start_t, state.phase_t)
+        )
         return JobStop(
             kind=kind,
             incarnation=state.incarnation,

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.incidents.causality import is_commanded, is_exit, is_planned
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.jobs.attempt_progress import AttemptProgress
@@ -230,4 +230,4 @@ class RestartNeeds:
 
 def description_due_t(state: JobState) -> float:
     """Return until when the nodes of a job's present attempt are waited for; 0: they are known."""
-    return 0.0 if state.job.attempt == state.attempt else state.began_t + CAUSE_SECONDS
+    return 0.0 if state.job.attempt == state.attempt else state.attempt_start_t + CAUSE_SECONDS

@@ -7,8 +7,8 @@ controller can compare it with the last order at any time.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.job_stops import QUIET_SECONDS
-from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import NewestRestart
 from detectors.core.leader.incidents.causality import is_commanded, is_exit, is_planned
 from detectors.core.leader.incidents.incident_store import IncidentStore

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.attempt_progress import RUNS_MAX
 from detectors.core.leader.jobs.outages import Outages
@@ -20,7 +20,7 @@ class Successors:
     def replaced_by(self, new: JobState, now: float) -> list[JobState]:
         """Return the jobs that a job continues. They have stopped before it began."""
         stops = ((old, self._outages.agreed_stop(old, now)) for old in self._of_same_run(new))
-        age = now - new.began_t
+        age = now - new.attempt_start_t
         earlier = (old for old, stop in stops if age <= (stop.seconds if stop else 0.0))
         return [old for old in earlier if self._replaces(new, old, now)]
 
@@ -43,7 +43,7 @@ class Successors:
 
     def is_replaced(self, old: JobState, since: float, now: float) -> bool:
         """Return whether a job that has begun after `since` continues this one."""
-        later = (new for new in self._of_same_run(old) if new.began_t > since)
+        later = (new for new in self._of_same_run(old) if new.attempt_start_t > since)
         return any(self._replaces(new, old, now) for new in later)
 
     def _of_same_run(self, state: JobState) -> list[JobState]:

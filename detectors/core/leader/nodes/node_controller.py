@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import UNSET
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.council_state import Answer, JobRecord, OrderedAction, WantedRelease
 from detectors.core.leader.incidents.causality import is_commanded, is_program_error
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Set
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.nodes.spares import Spares
 from detectors.core.leader.orders.action_limits import ActionLimiter

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.modes import OwnedJob

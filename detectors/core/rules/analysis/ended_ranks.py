@@ -7,7 +7,7 @@ snapshot, so the votes about the other nodes need not list the whole job again.
 from itertools import islice
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 
 #: Nodes of one attempt whose votes list all, and ranks of other nodes that any vote lists.
 LISTING_NODES_MAX: Final = 16

@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Mapping
 
-from detectors.core.cluster.state import Gpu, GpuIndex, JobState
+from detectors.core.cluster.gpu_index import Gpu, GpuIndex
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from outrider.incidents import Evidence, VoteDetails, confirmation
 from outrider.signals import DriverCallPayload, Signal, Subject

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
-from detectors.core.cluster.state import Gpu, GpuIndex
+from detectors.core.cluster.gpu_index import Gpu, GpuIndex
 from detectors.core.rules.analysis.collective_waits import SPINNING_POWER, gpu_load, is_waiting
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.pcie import CorrectedErrors
@@ -322,7 +322,7 @@ class GpuHealthRule(Rule):
             elif (
                 state is not None
                 and gpu.node in state.node_ranks
-                and when >= state.moved_t - NEAR_SECONDS
+                and when >= state.hang_clock_start_t - NEAR_SECONDS
             ):
                 piece = confirmation(now, "step", Subject(job=job), text)
                 self._put("gpu.nvlink", gpu, now, piece, reason, "link_down_and_job", "restart")
@@ -699,14 +699,14 @@ class GpuHealthRule(Rule):
         if not jobs:
             return None
         job = jobs[0]
-        if gpu not in self._spread((gpu.node,), job.progress_t, now)[0]:
+        if gpu not in self._spread((gpu.node,), job.last_progress_t, now)[0]:
             return None
         stall, until, text = self._peers
-        if stall != (job.key, job.progress_t) or now >= until:
-            _, spinning, other = self._spread(job.node_ranks, job.progress_t, now)
+        if stall != (job.key, job.last_progress_t) or now >= until:
+            _, spinning, other = self._spread(job.node_ranks, job.last_progress_t, now)
             text = _spin_text(spinning) if is_waiting(spinning, other) else None
             if len(job.node_ranks) > SMALL_JOB_NODES:
-                self._peers = ((job.key, job.progress_t), now + COMPARE_SECONDS, text)
+                self._peers = ((job.key, job.last_progress_t), now + COMPARE_SECONDS, text)
         return text
 
     def _spread(

@@ -6,7 +6,7 @@ A bug in a CUDA kernel makes the driver report it on every GPU in the same step.
 from collections.abc import Sequence
 from typing import Final
 
-from detectors.core.cluster.state import Gpu
+from detectors.core.cluster.gpu_index import Gpu
 from detectors.core.rules.suspicions import SuspicionTable
 from outrider.incidents import Evidence
 from outrider.model.job_keys import name_of

@@ -5,7 +5,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from detectors.core.cluster.state import Gpu
+from detectors.core.cluster.gpu_index import Gpu
 from detectors.core.cluster.thresholds import Thresholds
 from outrider.catalogue.codes import CodeMeaning
 from outrider.catalogue.faults import Response

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from detectors.core.cluster.state import Gpu, JobState
+from detectors.core.cluster.gpu_index import Gpu
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from outrider.incidents import Evidence, Verdict, confirmation
 from outrider.signals import GpuStatePayload, Signal, Subject

@@ -6,7 +6,7 @@ Sources of the rules: NVIDIA's Xid catalog and its work flows (see `outrider.cat
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
-from detectors.core.cluster.state import Gpu
+from detectors.core.cluster.gpu_index import Gpu
 from outrider.catalogue.codes import CodeMeaning
 from outrider.catalogue.faults import RESPONSES, Repair, Response
 from outrider.incidents import Evidence, vote_key

@@ -6,7 +6,8 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.cluster.state import Gpu, GpuIndex, JobState, observed_t
+from detectors.core.cluster.gpu_index import Gpu, GpuIndex
+from detectors.core.cluster.job_state import JobState, observed_t
 from detectors.core.rules.analysis.ended_ranks import EndedRanks
 from detectors.core.rules.base import ExitCause, ExitLead, Handler, Rule, RuleContext
 from detectors.core.rules.gpus.gpu_job_errors import JobErrors

@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Any, Protocol
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.window import Arrivals
 from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
 from detectors.core.rules.hosts.silent_nodes import HOLD_SECONDS, SilenceCase, SilenceRule
@@ -138,7 +139,7 @@ def outage_of(
 
 def _moved(cluster: ClusterState, node: str) -> float:
     """Return when any job of the node last made progress."""
-    return max(state.moved_t for state in cluster.running_on(node))
+    return max(state.hang_clock_start_t for state in cluster.running_on(node))
 
 
 class DomainRule(Rule):

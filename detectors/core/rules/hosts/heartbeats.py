@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil, inf
 
 from detectors.core.cluster.engine_memory import EngineMemory, KnownNode
-from detectors.core.cluster.state import observed_t
+from detectors.core.cluster.job_state import observed_t
 from detectors.core.cluster.window import Arrivals, moved
 from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
 from outrider.protocol.wire import Heartbeat

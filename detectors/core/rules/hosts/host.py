@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from outrider.incidents import Evidence, Verdict, VoteDetails, confirmation
 from outrider.model.job_keys import name_of

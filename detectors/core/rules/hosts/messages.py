@@ -7,7 +7,7 @@ fails on that node soon afterwards is the second layer, and its job is restarted
 from collections.abc import Mapping
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from outrider.catalogue import FAULTS, RESPONSES, Response
 from outrider.catalogue.codes import CodeBook
@@ -73,7 +73,7 @@ class KernelMessageRule(Rule):
     def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
         """Take the failure of a rank as the second layer for a grave message of its node."""
         severe = self._last_severe.get(state.slots[rank][0])
-        if severe is None or severe[0] < max(state.began_t, now - EXIT_SECONDS):
+        if severe is None or severe[0] < max(state.attempt_start_t, now - EXIT_SECONDS):
             return False
         piece = confirmation(now, "process_exit", Subject(job=state.key, rank=rank), text)
         self._suspect(severe[1], severe[2], piece, "restart", now)

@@ -7,7 +7,7 @@ used as a spare. If a rank then fails on that node, the job restarts without it.
 from collections.abc import Mapping
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule
 from detectors.core.rules.suspicions import Suspicion
 from outrider.incidents import Evidence, Verdict, confirmation

@@ -13,7 +13,8 @@ from heapq import heappop, heappush
 from math import inf
 
 from detectors.core.cluster.engine_memory import EngineMemory
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.window import NEVER, Arrivals
 from detectors.core.rules.analysis.common_cause import most_reported
 from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
@@ -324,7 +325,7 @@ def _no_heartbeat_finding(facts: SilenceFacts, shown: tuple[Evidence, ...]) -> S
     if facts.jobs_hang or (
         jobs
         and now >= facts.case.base + hung_after
-        and all(now - state.moved_t >= hung_after * 0.9 for state in jobs)
+        and all(now - state.hang_clock_start_t >= hung_after * 0.9 for state in jobs)
     ):
         still = tuple(
             confirmation(
@@ -592,7 +593,7 @@ class SilenceRule(Rule):
     def step_reported(
         self, state: JobState, signal: Signal, payload: StepPayload, now: float
     ) -> None:
-        if self.cases and (state.newest or signal.node in self.cases):
+        if self.cases and (state.is_new_step or signal.node in self.cases):
             self._job_progressed(state, now)
 
     def can_record_steps_fast_path(self, state: JobState, steps: NodeSteps) -> bool:
@@ -659,7 +660,7 @@ class SilenceRule(Rule):
             case.opened + HOLD_SECONDS,
             case.opened + PROBE_ANSWER_SECONDS,
             *(
-                state.moved_t + self._proof_seconds(state) + PROOF_MARGIN_SECONDS
+                state.hang_clock_start_t + self._proof_seconds(state) + PROOF_MARGIN_SECONDS
                 for state in self.cluster.running_on(case.node)
             ),
         )
@@ -693,7 +694,7 @@ class SilenceRule(Rule):
             trains = state.stepping and state.phase in (None, "train", "data")
             if own is None or own.hang_seconds is None or not trains:
                 return inf
-            ends.append(max(case.base, state.progress_t) + own.hang_seconds)
+            ends.append(max(case.base, state.last_progress_t) + own.hang_seconds)
         return max(ends, default=inf)
 
     def _hung_after(self, case: SilenceCase) -> float:
@@ -804,11 +805,11 @@ class SilenceRule(Rule):
             # The silence counts from here; a job that makes no progress now proves no more than
             # that.
             case.base = max(case.base, life)
-            if now - state.moved_t > self._proof_seconds(state):
+            if now - state.hang_clock_start_t > self._proof_seconds(state):
                 continue
             # A transport error after the job's last step outweighs it.
             if any(
-                when > state.moved_t
+                when > state.hang_clock_start_t
                 for when, reporter, _ in self.peer_errors.get(case.node, ())
                 if reporter != case.node
             ):

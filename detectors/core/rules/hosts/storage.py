@@ -149,8 +149,9 @@ class StorageRule(Rule):
                 self._hangs(where, signal, payload, now)
         due = {job: stall for job, stall in self._deferred.items() if now >= stall[0]}
         self._deferred = {job: stall for job, stall in self._deferred.items() if job not in due}
-        for job, (_, moved_t, text) in due.items():
-            if (state := self.cluster.jobs.get(job)) is not None and state.moved_t == moved_t:
+        for job, (_, clock_start_t, text) in due.items():
+            state = self.cluster.jobs.get(job)
+            if state is not None and state.hang_clock_start_t == clock_start_t:
                 self.job_stalled(job, now, text)
         if self._deferred:
             self.wake_at(min(self._deferred.values())[0])
@@ -316,7 +317,7 @@ class StorageRule(Rule):
                 known = self.suspicions.find("storage.hang", subject)
                 if known is not None and self._may_be_first(where, subject, now):
                     due = self._begun[where].all_probed
-                    self._deferred[job] = (due, state.moved_t, text)
+                    self._deferred[job] = (due, state.hang_clock_start_t, text)
                     self.wake_at(due)
                 elif known is not None:
                     self._suspect(

@@ -17,7 +17,7 @@ from math import inf
 
 from detectors.core.cluster.exit_keys import NAMED_RANKS_MAX
 from detectors.core.cluster.job_starts import incarnation_of
-from detectors.core.cluster.state import JobState, observed_t
+from detectors.core.cluster.job_state import JobState, observed_t
 from detectors.core.rules.analysis.ended_ranks import early_ends
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from detectors.core.rules.hosts.messages import reason_of
@@ -223,7 +223,7 @@ class ExitRule(Rule):
         # nothing. So the exit is a fault of its own, which that incident takes in if it is open.
         node = state.slots[rank][0]
         return not any(
-            suspicion.response == "restart" and suspicion.since < state.began_t
+            suspicion.response == "restart" and suspicion.since < state.attempt_start_t
             for suspicion in self.suspicions.of_node(node)
         )
 

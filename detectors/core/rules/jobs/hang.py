@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from math import inf
 
 from detectors.core.cluster.engine_memory import EngineMemory
-from detectors.core.cluster.state import STEP_TIME_WINDOW, JobState, observed_t
+from detectors.core.cluster.job_state import STEP_TIME_WINDOW, JobState, observed_t
+from detectors.core.cluster.phase_limits import phase_limit
 from detectors.core.rules.analysis.collective_waits import timeout_record
 from detectors.core.rules.analysis.ended_ranks import early_ends
 from detectors.core.rules.analysis.rank_positions import LaggingRanks, RankPositions
@@ -71,11 +72,11 @@ class _Requests:
 
     Attributes:
         in_step: since it finished `step`; all witnesses name a request by this number.
-        in_stall: since it last moved, at `moved_t`.
+        in_stall: since it last moved, at `clock_start_t`.
     """
 
     step: int
-    moved_t: float
+    clock_start_t: float
     in_step: int = 0
     in_stall: int = 0
     last_t: float = -inf
@@ -84,13 +85,13 @@ class _Requests:
 
 @dataclass(frozen=True, slots=True)
 class _Suspension:
-    """What a scheduler's last answer has shown of a stall; valid while the job has this `moved_t`.
+    """What a scheduler's last answer has shown of a stall, valid for this `clock_start_t`.
 
     Attributes:
         moved_at_ran_seconds: the job had run at most this long when it last made progress.
     """
 
-    moved_t: float
+    clock_start_t: float
     moved_at_ran_seconds: float
 
 
@@ -114,7 +115,7 @@ class HangRule(Rule):
     ) -> None:
         super().__init__(context)
         self._is_unseen = is_unseen
-        #: Jobs whose steps could not be seen when they were last judged -> their `moved_t`.
+        #: Jobs whose steps could not be seen when they were last judged -> `hang_clock_start_t`.
         self._unseen: dict[str, float] = {}
         self._node_suspected = node_suspected
         self._find_outlier_gpu = idle_gpu
@@ -161,7 +162,7 @@ class HangRule(Rule):
 
     def phase_reported(self, state: JobState, now: float) -> None:
         """Handle a phase, which has its own limit."""
-        if state.moved_t == now:
+        if state.hang_clock_start_t == now:
             self._progressed(state, now, "a rank is active again, without a new step")
         self._wake(state)
 
@@ -180,7 +181,7 @@ class HangRule(Rule):
         """Restart the time-outs of jobs on a node that sends heartbeats again."""
         for state in self.cluster.jobs_on(node):
             if state.key not in self.suspected:
-                state.moved_t = max(state.moved_t, now)
+                state.hang_clock_start_t = max(state.hang_clock_start_t, now)
 
     def witness_stalled(self, seconds: float, now: float) -> None:
         """Extend the jobs' time-outs by the time for which this witness was stalled.
@@ -188,8 +189,8 @@ class HangRule(Rule):
         Under `--watch`, the job and its witness are suspended together.
         """
         for state in self.cluster.jobs.values():
-            if state.key not in self.suspected and state.moved_t < now:
-                state.moved_t = min(state.moved_t + seconds, now)
+            if state.key not in self.suspected and state.hang_clock_start_t < now:
+                state.hang_clock_start_t = min(state.hang_clock_start_t + seconds, now)
 
     def stall_cause_reported(self, now: float) -> None:
         """Report the jobs that hang again: the signal may name their cause."""
@@ -204,14 +205,14 @@ class HangRule(Rule):
         if name in self.suspected:
             key = vote_key(self._faults[name], Subject(job=name), state.incarnation)
             if (hang := self.suspicions.by_key.get(key)) and name in self._requests:
-                hang.details.paused_s = round(now - self._requests[name].moved_t)
+                hang.details.paused_s = round(now - self._requests[name].clock_start_t)
                 hang.details.restart_cost_s = self._limits.cost_seconds(state)
             is_ending = state.phase == "end" or "end" in state.rank_phase.values()
             what = "it is ending" if is_ending else how
             self._release(state, now, f"{what} (step {state.step})")
         if name in self._timeouts:
             known = self._timeouts.pop(name)
-            if newer := [entry for entry in known if entry[0] >= state.progress_t]:
+            if newer := [entry for entry in known if entry[0] >= state.last_progress_t]:
                 self._timeouts[name] = newer
 
     def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
@@ -229,24 +230,30 @@ class HangRule(Rule):
             return
         is_suspended = signal.value == "suspended"
         last = self._suspensions.get(state.key)
-        if last is not None and last.moved_t == state.moved_t and payload.ran_s is not None:
+        if (
+            last is not None
+            and last.clock_start_t == state.hang_clock_start_t
+            and payload.ran_s is not None
+        ):
             stalled_seconds = max(0.0, payload.ran_s - last.moved_at_ran_seconds)
         elif is_suspended:
             stalled_seconds = 0.0
-        elif (resumed_t := observed_t(signal, payload, now)) > state.moved_t:
+        elif (resumed_t := observed_t(signal, payload, now)) > state.hang_clock_start_t:
             stalled_seconds = now - resumed_t
         else:
             return
-        moved_t = now + SUSPENSION_SECONDS if is_suspended else now - stalled_seconds
-        if abs(moved_t - state.moved_t) < SCHEDULER_CLOCK_SECONDS:
-            moved_t = state.moved_t
+        clock_start_t = now + SUSPENSION_SECONDS if is_suspended else now - stalled_seconds
+        if abs(clock_start_t - state.hang_clock_start_t) < SCHEDULER_CLOCK_SECONDS:
+            clock_start_t = state.hang_clock_start_t
         if payload.ran_s is not None:
-            self._suspensions[state.key] = _Suspension(moved_t, payload.ran_s - stalled_seconds)
-        if moved_t > state.moved_t:
+            self._suspensions[state.key] = _Suspension(
+                clock_start_t, payload.ran_s - stalled_seconds
+            )
+        if clock_start_t > state.hang_clock_start_t:
             state.recalled_hang = False
             if state.key in self.suspected:
                 self._release(state, now, "its scheduler has stopped it")
-        state.moved_t = moved_t
+        state.hang_clock_start_t = clock_start_t
         self._wake(state)
 
     def new_attempt(self, state: JobState, now: float) -> None:
@@ -384,7 +391,7 @@ class HangRule(Rule):
 
     def _is_outdated(self, state: JobState, observed: float) -> bool:
         """Return whether an observation predates the job's progress, and count it as unused."""
-        if observed >= state.progress_t:
+        if observed >= state.last_progress_t:
             return False
         self.cluster.count("older than the job's progress")
         return True
@@ -397,7 +404,7 @@ class HangRule(Rule):
         positions = self._positions.get(state.key)
         if positions is None:
             positions = self._positions[state.key] = RankPositions()
-        positions.forget_before(state.progress_t)
+        positions.forget_before(state.last_progress_t)
         return positions
 
     # --- time ---
@@ -426,7 +433,7 @@ class HangRule(Rule):
         None: the job has no step time.
         """
         phase = state.phase or ("train" if state.stepping else "init")
-        hard = state.phase_limit(phase, self.policy, in_first_steps=state.first_steps_left > 0)
+        hard = phase_limit(state, phase, self.policy, in_first_steps=state.first_steps_left > 0)
         if phase in ("idle", "end"):
             return None, float("inf")
         usual = state.steps.value
@@ -449,7 +456,7 @@ class HangRule(Rule):
         Its step time, or else its phase, sets the limit.
         """
         soft, hard = self.limits(state)
-        return now >= state.moved_t + (soft if soft is not None else hard)
+        return now >= state.hang_clock_start_t + (soft if soft is not None else hard)
 
     def _judge_jobs(self, states: list[JobState], now: float) -> None:
         found = [(state.key, text) for state in states if (text := self._judge(state, now))]
@@ -467,25 +474,33 @@ class HangRule(Rule):
         if state.has_ended_unseen and not self._timeouts.get(state.key):
             return None
         if self.thresholds.is_ongoing and self._is_unseen(state, now):
-            self._unseen[state.key] = state.moved_t
+            self._unseen[state.key] = state.hang_clock_start_t
             self._judge_at(state, now + 1.0)
             return None
-        if self._unseen.pop(state.key, None) == state.moved_t and state.key not in self.suspected:
-            state.moved_t = max(state.moved_t, now)
+        if (
+            self._unseen.pop(state.key, None) == state.hang_clock_start_t
+            and state.key not in self.suspected
+        ):
+            state.hang_clock_start_t = max(state.hang_clock_start_t, now)
         soft, hard = self.limits(state)
         if soft is None and self._timeouts.get(state.key):
             # Its own watchdog has reported a hang: no step time is needed.
             soft = min(hard, self.policy.hang_seconds_min)
         # Times are compared as sums, the very numbers that the deadline was set for.
-        soft_t, hard_t = state.moved_t + (hard if soft is None else soft), state.moved_t + hard
+        soft_t, hard_t = (
+            state.hang_clock_start_t + (hard if soft is None else soft),
+            state.hang_clock_start_t + hard,
+        )
         for when in (soft_t, hard_t):
             if when > now:
                 self._judge_at(state, when)
-        if state.moved_t > now:  # suspended: progress after its resume brings the deadlines forward
+        if (
+            state.hang_clock_start_t > now
+        ):  # suspended: progress after its resume brings the deadlines forward
             self._judge_at(state, now + 1.0)
         if self.thresholds.is_ongoing:
             self._ask_ranks(
-                state, max(soft_t - ASK_AHEAD_SECONDS, (state.moved_t + soft_t) / 2), now
+                state, max(soft_t - ASK_AHEAD_SECONDS, (state.hang_clock_start_t + soft_t) / 2), now
             )
         if now < soft_t:
             return None
@@ -494,7 +509,8 @@ class HangRule(Rule):
             self._judge_at(state, now + 1.0)
             return None
         phase = state.phase or ("train" if state.stepping else "init")
-        text = f"{state.name} has made no progress in {phase} for {now - state.moved_t:.0f} s"
+        idle_seconds = now - state.hang_clock_start_t
+        text = f"{state.name} has made no progress in {phase} for {idle_seconds:.0f} s"
         if state.steps.value is not None:
             text += f" (its usual step takes {state.steps.value:.2f} s)"
         if phase == "train" or (phase == "end" and state.unfinished):
@@ -504,7 +520,7 @@ class HangRule(Rule):
         if soft is not None and self.thresholds.is_ongoing:
             limit = self._limits.limit(state, self._positions_of(state), soft, hard, now)
         self.stall_limits[state.key] = limit
-        limit_t = state.moved_t + limit.seconds
+        limit_t = state.hang_clock_start_t + limit.seconds
         if not limit.is_confirmed and (asked := self._requests.get(state.key)):
             if asked.last_t < limit_t - 2 * CONFIRM_SECONDS + 1:
                 asked.next_t = min(asked.next_t, limit_t - CONFIRM_SECONDS)
@@ -525,14 +541,19 @@ class HangRule(Rule):
             self._judge_at(state, first_t)
             return
         asked = self._requests.get(state.key)
-        if asked is None or (asked.step, asked.moved_t) != (state.step, state.moved_t):
+        if asked is None or (asked.step, asked.clock_start_t) != (
+            state.step,
+            state.hang_clock_start_t,
+        ):
             in_step = asked.in_step if asked is not None and asked.step == state.step else 0
-            asked = self._requests[state.key] = _Requests(state.step, state.moved_t, in_step)
+            asked = self._requests[state.key] = _Requests(
+                state.step, state.hang_clock_start_t, in_step
+            )
         if now >= asked.next_t:
             if state.failed_t is not None or self._awaits_node_verdict(state, now):
                 return  # the cause is known
             name = short_hash("stalled", state.key, state.incarnation, state.step, asked.in_step)
-            reason = f"no progress for {now - state.moved_t:.0f} s"
+            reason = f"no progress for {now - state.hang_clock_start_t:.0f} s"
             self._request(CopyRequest(decision_id=name, job=state.key, reason=reason, stalled=True))
             asked.last_t = now
             asked.next_t = now + ASK_AGAIN_SECONDS[min(asked.in_stall, len(ASK_AGAIN_SECONDS) - 1)]
@@ -561,7 +582,7 @@ class HangRule(Rule):
         if now < settled_t:
             self._judge_at(state, settled_t)
         outlier = self._find_outlier_gpu(
-            state.node_ranks, state.progress_t, now
+            state.node_ranks, state.last_progress_t, now
         ) or self._outlier_gpus.get(state.key)
         if outlier is not None and outlier[0].job == state.key:
             self._outlier_gpus[state.key] = outlier

@@ -12,7 +12,8 @@ for the whole job.
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.rules.analysis.collective_waits import Head
 from detectors.core.rules.analysis.device_positions import LastDevices
 from detectors.core.rules.analysis.rank_positions import (

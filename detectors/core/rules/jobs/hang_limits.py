@@ -4,7 +4,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.phase_limits import has_own_limit, phase_limit
 from detectors.core.rules.analysis.pauses import PauseBook
 from detectors.core.rules.analysis.rank_positions import RankPositions
 from detectors.core.rules.analysis.stalls import (
@@ -78,8 +79,8 @@ class HangLimits:
         if not state.stepping:
             return
         attempt = self._attempt(state)
-        if attempt.stall is None or attempt.stall.progress_t != state.progress_t:
-            attempt.stall = Stall(state.step, state.progress_t)
+        if attempt.stall is None or attempt.stall.progress_t != state.last_progress_t:
+            attempt.stall = Stall(state.step, state.last_progress_t)
         if ranks := state.node_ranks.get(node, ()):
             in_step = [rank for rank in ranks if state.stalled.get(rank) is not None]
             attempt.stall.add(sample, ranks, in_step, t)
@@ -112,7 +113,7 @@ class HangLimits:
         attempt = self._attempts.get(state.key)
         stall = attempt.stall if attempt else None
         policy = self._policy
-        if stall is None or stall.progress_t != state.progress_t:
+        if stall is None or stall.progress_t != state.last_progress_t:
             return HangLimit(hard)
         conduct, since_t, sampled_t = stall.finding(state.size, positions.is_waiting)
         if positions.is_moving() and conduct <= Conduct.WORKS:
@@ -120,15 +121,15 @@ class HangLimits:
             stall.work = "eval"
             stall.work_t = stall.result_t = now
         # Work counts as progress, up to the limit of its own phase.
-        worked_seconds = stall.result_t - state.moved_t
-        work_ceiling = min(worked_seconds + hard, state.phase_limit(stall.work or "train", policy))
+        worked_seconds = stall.result_t - state.hang_clock_start_t
+        work_ceiling = min(worked_seconds + hard, phase_limit(state, stall.work or "train", policy))
         like = self.pauses.like(state.run, stall.places, stall.step)
         facts = StallFacts(
             ceiling=hard,
-            is_set=state.has_own_limit(state.phase or "train", policy),
+            is_set=has_own_limit(state, state.phase or "train", policy),
             alert_seconds=soft,
             conduct=conduct,
-            stopped_after_seconds=since_t - state.moved_t,
+            stopped_after_seconds=since_t - state.hang_clock_start_t,
             work=stall.work,
             work_ceiling=work_ceiling,
             is_work_recent=now < stall.work_t + WORK_SECONDS,
@@ -136,12 +137,14 @@ class HangLimits:
             is_known_pause=like is not None,
         )
         seconds, reason = hang_limit(facts)
-        is_confirmed = seconds >= hard or sampled_t >= state.moved_t + seconds - 2 * CONFIRM_SECONDS
+        is_confirmed = (
+            seconds >= hard or sampled_t >= state.hang_clock_start_t + seconds - 2 * CONFIRM_SECONDS
+        )
         return HangLimit(seconds, reason, is_confirmed, facts.is_expected, conduct is Conduct.WORKS)
 
     def _attempt(self, state: JobState) -> _Attempt:
         attempt = self._attempts.get(state.key)
         if attempt is None:
-            start_seconds = max(0.0, state.step_t - state.began_t)
+            start_seconds = max(0.0, state.step_t - state.attempt_start_t)
             attempt = self._attempts[state.key] = _Attempt(state.step, state.step_t, start_seconds)
         return attempt

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from detectors.core.cluster.state import Gpu, JobState
+from detectors.core.cluster.gpu_index import Gpu
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Rule, RuleContext
 from outrider.incidents import Verdict, VoteDetails, confirmation
 from outrider.signals import Subject

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import (
@@ -49,7 +49,7 @@ class JobProgressRule(Rule):
             return
         if self._restarted:
             self._announce_attempts(now)
-        if state.newest:
+        if state.is_new_step:
             self.rules.job_advanced(state, now)
         self.rules.step_reported(state, signal, payload, now)
 

@@ -16,7 +16,7 @@ from operator import eq
 from msgspec import UNSET
 
 from detectors.core.cluster.engine_memory import EngineMemory
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.analysis.loss_flatness import Flatness
 from detectors.core.rules.analysis.loss_trend import (
     BLOCK_REPORTS,

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from outrider.catalogue.message_book import KnownMessage, MessageBook
 from outrider.incidents import Evidence, confirmation
 from outrider.parsers.training.scanner import parse_line

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.analysis.rerun_comparison import RerunComparison, StepMetrics, compare
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.suspicions import Suspicion

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import RuleContext
 from outrider.incidents import VoteDetails, confirmation
 from outrider.protocol.cells import NO_SNAPSHOTS
@@ -169,7 +169,7 @@ class ResumeRule:
         if is_of_folder and (history.root is None or (not history.root and "root" in signal.data)):
             history = self._follow_earlier_job(state, history, payload, now)
         if payload.state in ("begin", "staged", "committed") and payload.cause not in RESCUES:
-            state.moved_t = now
+            state.hang_clock_start_t = now
         match payload.state:
             case "committed":
                 timeline = _whole_number(payload, "timeline")
@@ -256,7 +256,7 @@ class ResumeRule:
 
         The first ones after a resume must continue from where the job stopped.
         """
-        if not state.newest:
+        if not state.is_new_step:
             return
         value = signal.value
         history = self._histories.get(state.key)

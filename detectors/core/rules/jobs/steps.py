@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from msgspec import UNSET
 
 from detectors.core.cluster.engine_memory import EngineMemory
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.jobs.loss import LossRule
 from detectors.core.rules.jobs.lost_work import LostWorkRule
@@ -36,7 +36,7 @@ class StepRules(Rule):
         self, state: JobState, signal: Signal, payload: StepPayload, now: float
     ) -> None:
         """Judge a finished step that `ClusterState.step` has applied."""
-        if state.newest and state.steps_seen == 1:
+        if state.is_new_step and state.steps_seen == 1:
             self._retract_earlier_attempts(state, now)
             if state.started_over:
                 self.step_times.start_over(state)

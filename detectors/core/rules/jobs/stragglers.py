@@ -16,7 +16,7 @@ from statistics import median, median_high, median_low
 from typing import NamedTuple
 
 from detectors.core.cluster.engine_memory import EngineMemory
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.window import Median
 from detectors.core.rules.analysis.job_step_time import BASE_STEPS, JobStepTime, Slowness
 from detectors.core.rules.base import RuleContext

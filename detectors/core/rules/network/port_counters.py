@@ -4,7 +4,7 @@ from collections import Counter
 from itertools import islice
 from typing import Final
 
-from detectors.core.cluster.state import observed_t
+from detectors.core.cluster.job_state import observed_t
 from detectors.core.rules.network.port_flapping import FLAPS, SAME_FLAP_SECONDS, flapped
 from detectors.core.rules.network.port_table import Port, PortTable
 from outrider.incidents import VoteDetails, vote_key

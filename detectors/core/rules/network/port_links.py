@@ -8,7 +8,7 @@ fault alone restarts no job while the job keeps making steps.
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import ExitCause, ExitLead, Handler, Rule, RuleContext
 from detectors.core.rules.network.nic_events import NicEvents
 from detectors.core.rules.network.port_counters import PortCounters
