@@ -67,7 +67,7 @@ class SteppedWitness(Witness):
         """Do the periodic work once, and return what is delivered."""
         self.engine.advance()
         self.history.advance()
-        await self._read_controls()
+        await self.controls.read()
         lease = await self.ledger.acquire("leader", self.holder)
         assert lease is not None
         self.leader.term = lease.term

@@ -71,6 +71,7 @@ def released(tmp_path, limits):
             for group, points in project["entry-points"].items()
         )
     )
+    limits = [word.replace("witness.presence:", "witness.service:") for word in limits]
     known = " ".join(word for word in limits if has_limit(folder, word))
     variables = (f"PYTHONPATH={folder}:{STARTUP}", f"TIME_LIMITS={known}")
     return ("env", f"--chdir={folder}", *variables, sys.executable)

@@ -282,7 +282,7 @@ async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
     async def until(is_true: Callable[[], object]) -> None:
         deadline = time.monotonic() + 300
         while not is_true():
-            assert time.monotonic() < deadline, witnesses[0].warnings(None)
+            assert time.monotonic() < deadline, witnesses[0].warnings()
             await asyncio.sleep(0.1)
             views = json.loads(msgspec.json.encode((await witnesses[0].status()).open))
             faults[:] = sorted(view["fault"] for view in views if view["state"] == "confirmed")
@@ -303,12 +303,12 @@ async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
                 running.append(asyncio.create_task(witness.run(ready.set)))
                 await ready.wait()
             seen = "without an agent: 1 node (n1)"
-            await until(lambda: all(seen in str(witness.warnings(None)) for witness in witnesses))
+            await until(lambda: all(seen in str(witness.warnings()) for witness in witnesses))
             page.append(f'DCGM_FI_DEV_XID_ERRORS{{{labels},err_code="79"}} 79\n')
             await until(lambda: "gpu.fallen_off_bus" in faults and "monitor.blind" not in faults)
             server.close()
             await until(lambda: "monitor.blind" in faults)
-            await until(lambda: "cannot be watched" in str(witnesses[0].warnings(None)))
+            await until(lambda: "cannot be watched" in str(witnesses[0].warnings()))
             status = await witnesses[0].status()
         finally:
             for task in running:

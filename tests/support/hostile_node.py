@@ -294,7 +294,7 @@ class AttackedSite:
         for signal in witness.rights.advance(now):
             witness._on_signal(signal)
         witness.engine.advance()
-        await witness._read_controls()
+        await witness.controls.read()
         lease = await witness.ledger.acquire("leader", witness.holder)
         assert lease is not None
         witness.leader.term = lease.term

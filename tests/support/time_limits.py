@@ -94,7 +94,7 @@ SITE_LIMITS = {
     "detectors.core.leader.incidents.quorum": "WITNESS_SECONDS",
     "detectors.core.rules.hosts.storage": "STORAGE_SECONDS",
     "outrider.cli.operators.doctor": "AGENT_START_SECONDS ARRIVAL_SECONDS",
-    "detectors.witness.service": "GRACE_SECONDS RESTART_SECONDS",
+    "detectors.witness.presence": "GRACE_SECONDS RESTART_SECONDS",
     "detectors.witness.status.node_states": "SILENT_SECONDS",
 }
 #: A recovery needs these to expire. `held_limits` holds back each `SILENT_SECONDS`. After the rest,

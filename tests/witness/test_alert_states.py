@@ -109,7 +109,7 @@ class Site:
                 self.rows.append(row)
                 if row.type.startswith("incident."):
                     await self._page(row.incident)
-            await witness._read_services()
+            await witness.health.read_services()
 
     async def _page(self, incident):
         view = (await self.witness.ledger.incident(incident)).view()

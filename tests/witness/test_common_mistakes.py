@@ -35,12 +35,12 @@ def test_warns_while_heartbeats_have_a_wrong_signature(
             )
             receiver.read(256)
             reported.append(
-                [line for line in witness.warnings("w1") if "heartbeat_key_file" in line.text]
+                [line for line in witness.warnings() if "heartbeat_key_file" in line.text]
             )
     receiver.close()
     assert [len(lines) for lines in reported] == [0, 1]
     clock.advance(FORGED_SECONDS)
-    assert not [line for line in witness.warnings("w1") if "heartbeat_key_file" in line.text]
+    assert not [line for line in witness.warnings() if "heartbeat_key_file" in line.text]
 
 
 @pytest.mark.parametrize(

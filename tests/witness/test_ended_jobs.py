@@ -329,7 +329,7 @@ async def test_a_witness_that_hears_a_job_corrects_one_that_forgot_it(
         hearing._on_signal(job(3))
         writing = stack.enter_context(running(hearing.engine))
         await written_whole(hearing.ledger)
-        deaf._forget_job("j", Announce.SILENCE)
+        deaf.job_ends.forget("j", Announce.SILENCE)
         await deaf._read_controls()
         with running(deaf.engine):
             async with asyncio.timeout(60):

@@ -73,10 +73,10 @@ async def test_a_fleet_that_cannot_be_read_leaves_the_old_one(site: Site, text: 
     else:
         site.path.write_text(text)
     assert await site.follow() == ["n1", "n2", "n3"]
-    assert any("[fleet] cannot be read" in warning.text for warning in site.witness.warnings("w1"))
+    assert any("[fleet] cannot be read" in warning.text for warning in site.witness.warnings())
     site.write("n4")
     assert await site.follow() == ["n4"]
-    assert not any("[fleet]" in warning.text for warning in site.witness.warnings("w1"))
+    assert not any("[fleet]" in warning.text for warning in site.witness.warnings())
 
 
 async def test_a_removed_node_stays_until_its_job_has_left_it(site: Site) -> None:

@@ -21,7 +21,7 @@ async def test_commands_hold_after_a_restart(tmp_path: Path, meanwhile: str) -> 
     async def command(kind: str, key: str, generation: int | None = None) -> None:
         body = encode_body(CommandOrigin(who="zoë", generation=generation))
         await site.witness.ledger.put_control(Control(kind=kind, key=key, body=body))
-        await site.witness._read_controls()
+        await site.witness.controls.read()
 
     async with site.running():
         await command("revoked", "n4", 1)

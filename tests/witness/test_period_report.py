@@ -15,13 +15,13 @@ from dashboards.report.command import report
 from detectors.ledger.protocol import Commit
 from detectors.witness.api import operators, reports
 from detectors.witness.api.server import Access, HttpRoutes
+from detectors.witness.control_follower import OUTAGE_REFRESH_SECONDS
 from detectors.witness.history.coverage_log import CoverageSpan, period_coverage
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.history.report import Period, site_report
 from detectors.witness.leading.ledger_writes import LedgerWrites
-from detectors.witness.service import OUTAGE_REFRESH_SECONDS
 from detectors.witness.status.metrics import Histograms, Metrics
 from detectors.witness.status.recent_state import RecentState
 from outrider.base.errors import OutriderError
@@ -301,12 +301,12 @@ def test_spans_that_were_written_twice_count_once():
 
 
 async def test_a_witness_samples_its_coverage_as_it_follows_the_ledger(witness, clock):
-    witness.clock = clock
+    witness.controls._clock = clock
     began = clock.wall()
     await witness.ledger.open()
     try:
         for _ in range(3):
-            await witness._read_controls()
+            await witness.controls.read()
             clock.advance(OUTAGE_REFRESH_SECONDS + 1)
     finally:
         await witness.ledger.close()

@@ -487,16 +487,13 @@ class HangRule(Rule):
             # Its own watchdog has reported a hang: no step time is needed.
             soft = min(hard, self.policy.hang_seconds_min)
         # Times are compared as sums, the very numbers that the deadline was set for.
-        soft_t, hard_t = (
-            state.hang_clock_start_t + (hard if soft is None else soft),
-            state.hang_clock_start_t + hard,
-        )
+        soft_t = state.hang_clock_start_t + (hard if soft is None else soft)
+        hard_t = state.hang_clock_start_t + hard
         for when in (soft_t, hard_t):
             if when > now:
                 self._judge_at(state, when)
-        if (
-            state.hang_clock_start_t > now
-        ):  # suspended: progress after its resume brings the deadlines forward
+        if state.hang_clock_start_t > now:
+            # Suspended: progress after its resume brings the deadlines forward.
             self._judge_at(state, now + 1.0)
         if self.thresholds.is_ongoing:
             self._ask_ranks(
@@ -541,14 +538,10 @@ class HangRule(Rule):
             self._judge_at(state, first_t)
             return
         asked = self._requests.get(state.key)
-        if asked is None or (asked.step, asked.clock_start_t) != (
-            state.step,
-            state.hang_clock_start_t,
-        ):
+        start_t = state.hang_clock_start_t
+        if asked is None or (asked.step, asked.clock_start_t) != (state.step, start_t):
             in_step = asked.in_step if asked is not None and asked.step == state.step else 0
-            asked = self._requests[state.key] = _Requests(
-                state.step, state.hang_clock_start_t, in_step
-            )
+            asked = self._requests[state.key] = _Requests(state.step, start_t, in_step)
         if now >= asked.next_t:
             if state.failed_t is not None or self._awaits_node_verdict(state, now):
                 return  # the cause is known
