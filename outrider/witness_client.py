@@ -13,7 +13,7 @@ from typing import Final
 
 from outrider.base.errors import InputError
 from outrider.config.witness import Member
-from outrider.protocol.wire import FORMAT_HEADER, UNREADABLE
+from outrider.protocol.wire import UNREADABLE
 
 #: What a request, or the decoding of its answer, may raise.
 REQUEST_ERRORS: Final = (OSError, ValueError, InputError, http.client.HTTPException, *UNREADABLE)
@@ -31,9 +31,6 @@ class WitnessConnection:
         headers: sent with every request.
         timeout_seconds: how long the witness's machine may be silent during a request.
         busy_seconds: how much longer the answer may take while that machine answers TCP probes.
-
-    Attributes:
-        names_format: the last answer with status 200 named a format; None: there was none yet.
     """
 
     def __init__(
@@ -53,7 +50,6 @@ class WitnessConnection:
         self._timeout_seconds = timeout_seconds
         self._busy_seconds = busy_seconds
         self._headers = headers
-        self.names_format: bool | None = None
 
     def exchange(
         self,
@@ -77,8 +73,6 @@ class WitnessConnection:
             if answer.length or len(text) > bytes_max:
                 raise http.client.HTTPException("the answer is incomplete or too long")
         self._set_probing(False)
-        if answer.status == 200:
-            self.names_format = FORMAT_HEADER in answer.headers
         return answer.status, text
 
     def connect(self) -> None:
@@ -129,11 +123,9 @@ class WitnessClient:
         with contextlib.closing(WitnessConnection(*peer)) as connection:
             return connection.exchange(path, body=body, bytes_max=bytes_max)
 
-    def get(self, path: str, bytes_max: int) -> bytes | None:
-        """Return the body of the answer; None: the witness is of a release without this route."""
+    def get(self, path: str, bytes_max: int) -> bytes:
+        """Return the body of an answer with status 200."""
         status, body = self.request(path, bytes_max)
-        if status in (404, 405):  # the console has a route for other methods on any path
-            return None
         if status != 200:
             raise http.client.HTTPException(f"status {status}")
         return body

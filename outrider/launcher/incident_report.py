@@ -91,6 +91,6 @@ class IncidentReport:
         """Return the newest incidents, from the first witness that answers."""
         for witness in self._witnesses:
             with suppress(*REQUEST_ERRORS):
-                if body := witness.get("/v1/incidents?limit=50", _ANSWER_BYTES_MAX):
-                    return msgspec.json.decode(body, type=list[_Incident])
+                body = witness.get("/v1/incidents?limit=50", _ANSWER_BYTES_MAX)
+                return msgspec.json.decode(body, type=list[_Incident])
         return []

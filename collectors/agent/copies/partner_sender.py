@@ -117,10 +117,10 @@ class CopyKeys:
             query = urlencode({"node": partner, "job": rank.job, "rank": rank.rank})
             for witness in self._witnesses:
                 with contextlib.suppress(*REQUEST_ERRORS):
-                    if body := witness.get(f"/v1/copy-key?{query}", HEADER_BYTES_MAX):
-                        key = msgspec.json.decode(body, type=_CopyKey).key
-                        self._keys[cache_key] = bytes.fromhex(key)
-                        break
+                    body = witness.get(f"/v1/copy-key?{query}", HEADER_BYTES_MAX)
+                    key = msgspec.json.decode(body, type=_CopyKey).key
+                    self._keys[cache_key] = bytes.fromhex(key)
+                    break
             else:
                 raise OSError(f"no witness gives a key for copies to {partner}")
         return self._keys[cache_key]

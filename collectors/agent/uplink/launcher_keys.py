@@ -40,14 +40,14 @@ class LauncherKeys:
         self._credential = credential
         self._witnesses = witnesses
         self._monotonic = monotonic
-        #: None: no witness has answered. Empty: they are of an earlier release.
+        #: None: no witness has answered.
         self._keys = None if credential.own else tuple(map(launcher_key, credential.keys))
         self._asked_t = -math.inf
         self._asking = threading.Thread()
 
     def secrets(self, uid: int, job: str) -> list[bytes] | None:
         """Return the secrets of a user's job; None: no witness has answered yet."""
-        if not self._keys:
+        if self._keys is None:
             self._ask_after(WANTED_SECONDS)
         keys = self._keys
         return None if keys is None else [job_secret(key, uid, job) for key in keys]
@@ -64,22 +64,14 @@ class LauncherKeys:
             self._asking.start()
 
     def _ask(self) -> None:
-        has_answer = False
         for witness in self._witnesses:
             with contextlib.suppress(*REQUEST_ERRORS):
-                if keys := self._request(witness):
-                    self._keys = keys
-                    return
-                has_answer = True
-        if has_answer and self._keys is None:
-            self._keys = ()
+                self._keys = self._request(witness)
+                return
 
     def _request(self, witness: Member) -> tuple[bytes, ...]:
-        """Return a witness's keys; none if it does not have the route."""
         credential = self._credential
         trust = witness.trust(as_node=True)
         client = WitnessClient(witness, trust, credential.token, ANSWER_SECONDS)
         body = client.get("/v1/launcher-keys", _ANSWER_BYTES_MAX)
-        if body is None:
-            return ()
         return unwrap_keys(msgspec.json.decode(body, type=_Answer).keys, credential.keys[0])

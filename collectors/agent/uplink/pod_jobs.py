@@ -47,6 +47,6 @@ class PodJobLookup:
                 trust = witness.trust(as_node=True)
                 client = WitnessClient(witness, trust, self._token, ANSWER_SECONDS)
                 body = client.get(path, _ANSWER_BYTES_MAX)
-                found = msgspec.json.decode(body or b"{}", type=dict[str, PodJob])
+                found = msgspec.json.decode(body, type=dict[str, PodJob])
                 self._answered = {uid: found.get(uid, PodJob()) for uid in pods}
                 return
