@@ -84,6 +84,9 @@ KINDS: Final[dict[str, Layer]] = {
 #: record of the signal's kind (`PAYLOADS`), which the rules use.
 SignalData = dict[str, Any]
 
+#: Longest name in a signal that an agent sends, such as that of a job or a mount.
+NAME_CHARS_MAX: Final = 1024
+
 PHASES: Final = ("init", "compile", "train", "data", "checkpoint", "eval", "idle", "end")
 
 

@@ -266,7 +266,7 @@ class Witness:
         self.presence = Presence(name, self.names, self.holder, self.ledger, self.engine)
         self.health = HealthMonitor(
             alerts=config.get(AlertsConfig),
-            direct_path=DirectPath(config.get(AlertsConfig), counts_notify=bool(policy.notify)),
+            direct_path=DirectPath(config.get(AlertsConfig), counts_notify=policy.notify),
             ledger=self.ledger,
             leader=self.leader,
             presence=self.presence,

@@ -27,6 +27,12 @@ KeyPath = tuple[str | int, ...]
 _SECRET: Final = re.compile(r"secret|token|password|key", re.IGNORECASE)
 #: One name in the header of a table, quoted (`policy.faults."node.lost"`) or not.
 _NAME: Final = re.compile(r"""\"[^\"]*\"|'[^']*'|[\w-]+""")
+#: Parts of a dotted key. The parser's memory grows with their square; real keys have up to four.
+KEY_PARTS_MAX: Final = 16
+_LONG_KEY: Final = re.compile(
+    r"""(?m)^[ \t\[]*+(?:(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+)"""
+    f"{{{KEY_PARTS_MAX}}}"
+)
 #: Start of an error from a section's own checks that names a key: `port must be ..`,
 #: `port is 0; allowed: ..`, `links[0].to: ..`, `faults."node.lost": ..`.
 _NAMED_KEY: Final = re.compile(
@@ -49,6 +55,9 @@ def read_toml(path: Path) -> tuple[JsonObject, str]:
         InputError: the file cannot be read or is not TOML.
     """
     text = read_text(path)
+    if long_key := _LONG_KEY.search(text):
+        reason = f"is too deeply nested: a key has at most {KEY_PARTS_MAX} parts"
+        raise InputError(reason, file=str(path), line=text.count("\n", 0, long_key.end()) + 1)
     try:
         table = decode_within_limit(tomllib.loads, text)
     except tomllib.TOMLDecodeError as error:

@@ -14,7 +14,12 @@ from detectors.core.leader.scheduler_view import (
 )
 from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.views import read_leader_state, read_view
-from detectors.witness.api.job_states import START_SECONDS, ReportedState, report_to_store
+from detectors.witness.api.job_states import (
+    START_SECONDS,
+    ReportedState,
+    is_repeat,
+    report_to_store,
+)
 from detectors.witness.intake.scheduler_stops import SchedulerStops, suspension_signal
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
@@ -403,3 +408,19 @@ def test_a_job_that_has_completed_unseen_stays_listed():
     cluster = job_in("train")
     answer(cluster, "completed")
     assert has_record(cluster)
+
+
+@pytest.mark.parametrize("state", ["running", "pending", "failed"])
+def test_an_equal_report_is_stored_only_after_a_while(state):
+    cluster = job_in("train")
+    council = read_leader_state(encode_state(cluster.council.state))
+    report = ReportedState(job="a", launch="7", state=state)
+    first = report_to_store(report, council, None, cluster.now)
+
+    def is_stored(seconds, **changes):
+        stored = replace(first, seconds_left=first.seconds_left - seconds)
+        again = msgspec.structs.replace(report, **changes)
+        return not is_repeat(report_to_store(again, council, stored, cluster.now + seconds), stored)
+
+    assert not is_stored(1.0)
+    assert is_stored(6.0) and is_stored(1.0, reason="other") and is_stored(1.0, state="cancelled")

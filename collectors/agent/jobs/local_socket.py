@@ -50,7 +50,7 @@ from outrider.protocol.local_socket.rank import (
     check_bounds,
 )
 from outrider.protocol.wire import UNREADABLE, Order
-from outrider.signals import KINDS, JobOwner
+from outrider.signals import KINDS, NAME_CHARS_MAX, JobOwner
 
 #: A flight record of thousands of groups fits.
 LINE_BYTES_MAX = 1 << 20
@@ -263,7 +263,10 @@ class Connection:
                 return
         if len(self._buffer) > LINE_BYTES_MAX:
             self._server.bad_lines += 1
-            self.close()
+            reason = f"a line has at most {LINE_BYTES_MAX} bytes: the connection is closed"
+            self.reply(rank_messages.encode(Rejection(error=reason)))
+            if self.fileno() >= 0:
+                self.close()
 
     def _handle(self, line: bytes) -> None:
         if not line.strip():
@@ -381,6 +384,8 @@ class Connection:
 
     def _check_job(self, job: str, launch: str | None) -> None:
         """Raise ValueError unless this client may send messages about a job."""
+        if len(job) > NAME_CHARS_MAX:
+            raise ValueError(f"a job's name has at most {NAME_CHARS_MAX} characters")
         key = job_key(job, launch)
         self._limits.use_name(key, self._server.loop.clock.monotonic())
         # Root in a container is a user like any other.
@@ -543,20 +548,20 @@ class LocalSocketServer:
         credentials = channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
         peer = _PEER.unpack(credentials)
         if not self.users.admits(channel, *peer[1:]):
-            self._refuse(channel, peer[1])
+            self._refuse(channel, Rejection.of_user(peer[1]))
             return
         if self._at_limit(peer[1]):
-            self.refused += 1
-            channel.close()
+            reason = f"user {peer[1]} has used its share of {CONNECTIONS_MAX} connections"
+            self._refuse(channel, Rejection(error=reason))
             return
         connection = Connection(self, channel, peer)
         self._connections.add(connection)
         self.loop.watch(connection, connection.read)
 
-    def _refuse(self, channel: socket.socket, uid: int) -> None:
+    def _refuse(self, channel: socket.socket, rejection: Rejection) -> None:
         self.refused += 1
         with contextlib.suppress(OSError):
-            channel.send(rank_messages.encode(Rejection.of_user(uid)))
+            channel.send(rank_messages.encode(rejection))
             channel.shutdown(socket.SHUT_WR)
         self._refusals.append(channel)
         if len(self._refusals) > REFUSALS_MAX:

@@ -16,7 +16,7 @@ from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.ledger.incident_record import iso
 from detectors.ledger.protocol import SCHEDULER_VIEW, AuditRecord, Control
 from detectors.ledger.views import CouncilView, read_leader_state, read_view
-from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer
+from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, read_body
 from detectors.witness.webhook_bodies import TYPES
 from detectors.witness.webhook_signatures import read_secrets, verify
 from outrider.base.errors import InputError
@@ -31,6 +31,8 @@ WAITING_SECONDS: Final = 7 * 86_400.0
 KEPT_SECONDS: Final = 3600.0
 #: How long `pending` still holds after `running`, unless new ranks start sooner, seconds.
 START_SECONDS: Final = 300.0
+#: A report that changes nothing is stored again after this long, seconds.
+REPEAT_SECONDS: Final = 5.0
 _WAITING: Final = ("pending", "suspended")
 
 
@@ -77,6 +79,21 @@ def report_to_store(
     return Control(kind=SCHEDULER_VIEW, key=f"job/{key}", body=view, seconds_left=seconds)
 
 
+def is_repeat(entry: Control, stored: Control | None) -> bool:
+    """Return whether an entry differs from a recent one only in the time of its report."""
+    if stored is None:
+        return False
+    new, old = (
+        [
+            msgspec.structs.replace(job, reported_t=None)
+            for job in read_view(SchedulerView, control.body).jobs.values()
+        ]
+        for control in (entry, stored)
+    )
+    renewed_seconds = (entry.seconds_left or 0.0) - (stored.seconds_left or 0.0)
+    return new == old and abs(renewed_seconds) < REPEAT_SECONDS
+
+
 def _last_report(council: CouncilView, key: str, stored: Control | None) -> ScheduledJob | None:
     """Return the report that holds for a job's present attempt."""
     jobs = read_view(SchedulerView, stored.body).jobs.values() if stored else ()
@@ -92,9 +109,7 @@ def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
     read_council = lru_cache(maxsize=1)(read_leader_state)
 
     async def report_state(request: web.Request) -> web.Response:
-        if not 0 < (request.content_length or 0) <= BODY_BYTES_MAX:
-            raise Refusal(413, "size", f"the body needs a Content-Length of 1 to {BODY_BYTES_MAX}")
-        body = await request.read()
+        body = await read_body(request, BODY_BYTES_MAX)
         signer = _signer(schedulers, body, request)
         try:
             report = msgspec.json.decode(body, type=ReportedState)
@@ -106,12 +121,14 @@ def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
         if key not in council.jobs:
             raise Refusal(404, "job", f"no job {key!r} is known")
         stored = await ledger.control(SCHEDULER_VIEW, f"job/{key}")
-        await ledger.put_control(report_to_store(report, council, stored, ledger.clock.monotonic()))
+        entry = report_to_store(report, council, stored, ledger.clock.monotonic())
         last = _last_report(council, key, stored)
+        if last is None or not is_repeat(entry, stored):
+            await ledger.put_control(entry)
         if last is None or last.state != report.state:  # repeats would push out other entries
             why = f"{key} is {report.state}"
-            entry = AuditRecord(who=signer, what="job_state", wall=iso(time.time()), why=why)
-            await ledger.put_audit([entry])
+            record = AuditRecord(who=signer, what="job_state", wall=iso(time.time()), why=why)
+            await ledger.put_audit([record])
         return answer({"job": key, "state": report.state})
 
     routes.add("POST", PATH, report_state, Role.ANYONE)

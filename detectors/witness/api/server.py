@@ -663,16 +663,25 @@ def metrics_answer(request: web.Request, body: bytes, content_type: str) -> web.
     return web.Response(body=body, headers=headers)
 
 
+async def read_body(request: web.Request, bytes_max: int) -> bytes:
+    """Return a request's body. Raises Refusal as soon as it is too long, also if it is chunked."""
+    body = bytearray()
+    while max(len(body), request.content_length or 0) <= bytes_max:
+        if not (chunk := await request.content.readany()):
+            return bytes(body)
+        body += chunk
+    raise Refusal(413, "size", f"at most {bytes_max} bytes")
+
+
 async def small_body(request: web.Request) -> JsonObject:
     """Return the JSON object in a request's body.
 
     Raises:
         Refusal: it is too long, or not a JSON object.
     """
-    if (request.content_length or 0) > SMALL_BYTES_MAX:
-        raise Refusal(413, "size", f"at most {SMALL_BYTES_MAX} bytes")
+    raw = await read_body(request, SMALL_BYTES_MAX)
     try:
-        body = decode_within_limit(msgspec.json.decode, await request.read())
+        body = decode_within_limit(msgspec.json.decode, raw)
     except UNREADABLE:
         raise Refusal(400, "format", "the body is not JSON") from None
     if not isinstance(body, dict):

@@ -6,6 +6,7 @@ identity and need not check again.
 """
 
 from collections import deque
+from collections.abc import Sized
 from functools import cached_property
 from typing import Annotated, Any, Final
 
@@ -14,10 +15,12 @@ import msgspec
 from outrider.base.system.nesting import (
     check_depth,
 )
-from outrider.signals import Signal, SignalData, decode_batch
+from outrider.signals import NAME_CHARS_MAX, Signal, SignalData, decode_batch
 
 #: Ranks of one job; a larger world size is a broken environment.
 WORLD_MAX: Final = 200_000
+#: Characters of a signal's text that are kept: an agent's, with its note that it was cut.
+TEXT_CHARS_MAX: Final = 4096
 #: A batch with fewer bytes is decoded at once: it has a description of some hundred ranks at most.
 LARGE_BYTES: Final = 4096
 #: Descriptions remembered: large jobs that start at the same time.
@@ -62,8 +65,13 @@ class BatchDecoder:
         """Return the signals of a batch; a job's `nodes` have become its `slots`.
 
         Raises:
-            msgspec.MsgspecError: the body is not a batch of signals, or has values that JSON lacks.
+            msgspec.MsgspecError: the body is not a batch of signals, or has values that JSON lacks,
+                a name that is too long, or too many ranks.
         """
+        signals = self._decode(body)
+        return signals if len(body) <= NAME_CHARS_MAX else list(map(_within_limits, signals))
+
+    def _decode(self, body: bytes) -> list[Signal]:
         if len(body) < LARGE_BYTES or _KIND_JOB not in body:
             return [self._with_slots(signal) for signal in _checked(decode_batch(body))]
         fields = _split(body)
@@ -85,6 +93,7 @@ class BatchDecoder:
             if known == encoded:
                 return data
         data = msgspec.msgpack.decode(encoded, type=SignalData)
+        _check_world(data.get("slots"))
         check_depth(data)
         _checked(data)
         if "nodes" in data:
@@ -106,11 +115,26 @@ class BatchDecoder:
         nodes = msgspec.convert(data["nodes"], _NODES)
         slots = next((slots for known, slots in self._listed if known == nodes), None)
         if slots is None:
-            if sum(count for _, count in nodes) > WORLD_MAX:
-                raise msgspec.ValidationError(f"a job has at most {WORLD_MAX} ranks")
+            _check_world(range(sum(count for _, count in nodes)))
             slots = Slots((node, gpu) for node, count in nodes for gpu in range(count))
             self._listed.appendleft((nodes, slots))
         return {key: value for key, value in data.items() if key != "nodes"} | {"slots": slots}
+
+
+def _check_world(slots: object) -> None:
+    if isinstance(slots, Sized) and len(slots) > WORLD_MAX:
+        raise msgspec.ValidationError(f"a job has at most {WORLD_MAX} ranks")
+
+
+def _within_limits(signal: Signal) -> Signal:
+    """Return a signal with its text cut, which is still evidence. Raise for a name or its ranks."""
+    _check_world(signal.data.get("slots"))
+    for name in (*msgspec.structs.astuple(signal), signal.data.get("launch")):
+        if type(name) is str and len(name) > NAME_CHARS_MAX and name is not signal.text:
+            raise msgspec.ValidationError(f"a name has at most {NAME_CHARS_MAX} characters")
+    if signal.text is not None and len(signal.text) > TEXT_CHARS_MAX:
+        return msgspec.structs.replace(signal, text=signal.text[:TEXT_CHARS_MAX])
+    return signal
 
 
 def _checked[Decoded](decoded: Decoded) -> Decoded:
