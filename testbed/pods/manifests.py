@@ -54,7 +54,7 @@ def chart_values(site: PodSite) -> JsonObject:
         "site": {"name": "campaign", "mode": "act"},
         "images": {"agent": image_name("agent"), "witness": image_name("witness")},
         "witness": {"nodeSelector": {GPU_LABEL: "false"}},
-        "agent": {"mounts": [str(site.snapshots())]},
+        "agent": {"copiesGiB": 1, "mounts": [str(site.snapshots())]},
         "jobs": {"namespaces": [TRAINING]},
         "ownSecrets": ["drill"],
         "config": collectors + rules,

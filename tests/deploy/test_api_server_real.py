@@ -121,6 +121,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, etcd: str) -> Iterator[Api
         server = subprocess.Popen(["kube-apiserver", *options.split()], cwd=folder, stderr=log)
     try:
         made.shell("until kubectl get --raw /readyz; do sleep 1; done")
+        made.create("Namespace", "training")
         made.shell(documented("helm install"))
         made.shell(f"umask 077; kubectl -n outrider create token outrider > {folder}/token")
         yield made

@@ -77,6 +77,25 @@ def test_the_agent_requests_its_budget_for_copies() -> None:
     assert f"copies_budget_bytes = {600 << 30}" in settings(objects)
 
 
+@pytest.mark.parametrize(("config", "budget"), [("", 1), ("[agent]\ncopies_budget_bytes = 9", 9)])
+def test_without_a_request_no_copy_fits_unless_the_site_sets_a_budget(
+    config: str, budget: int
+) -> None:
+    agent = tomllib.loads(settings(render({"config": config})))["agent"]
+    assert agent["copies_budget_bytes"] == budget
+
+
+@pytest.mark.parametrize("mode", ["observe", "act"])
+def test_pods_are_read_only_in_the_namespaces_of_jobs(mode: str) -> None:
+    objects = render({"site": {"mode": mode}, "jobs": {"namespaces": ["training"]}})
+    assert {
+        role["metadata"].get("namespace")
+        for role in objects
+        if any("pods" in rule["resources"] for rule in role.get("rules", ()))
+    } == {"training"}
+    assert "read_all_namespaces" not in settings(objects)
+
+
 def settings(objects: list[dict[str, Any]]) -> str:
     (found,) = [manifest for manifest in objects if "outrider.toml" in manifest.get("data", {})]
     return found["data"]["outrider.toml"]
@@ -190,9 +209,11 @@ def test_chart_grants_the_rights_of_the_plain_manifests() -> None:
 
     plain = list(yaml.safe_load_all((ROOT / "deploy/kubernetes/rbac.yaml").read_text()))
     read_nodes = {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch"]}
-    least = rules(render(ALL | {"jobs": ALL["jobs"] | {"readAllNamespaces": False}}))
+    least = rules(render(ALL))
     assert least == rules(plain) | {json.dumps(read_nodes, sort_keys=True)}
-    more = map(json.loads, rules(render(ALL)) - least)
+    more = map(
+        json.loads, rules(render(ALL | {"jobs": ALL["jobs"] | {"readAllNamespaces": True}})) - least
+    )
     assert {verb for rule in more for verb in rule["verbs"]} == {"get", "list", "watch"}
 
 
@@ -215,7 +236,8 @@ def test_a_site_that_only_observes_can_only_read(site, more, writes) -> None:
 
 def test_every_setting_of_the_scheduler_is_a_value() -> None:
     values = json.loads((CHART / "values.schema.json").read_text())["properties"]["scheduler"]
-    (table,) = tomllib.loads(settings(render(ALL)))["alerts"]["kubernetes"]
+    values_all = ALL | {"jobs": {"readAllNamespaces": True}}
+    (table,) = tomllib.loads(settings(render(values_all)))["alerts"]["kubernetes"]
     assert table.items() >= ALL["scheduler"].items()
     assert {*values["properties"], *table} == set(KubernetesTarget.__struct_fields__)
 

@@ -45,8 +45,7 @@ agent:
     requests: {cpu: 50m, memory: 80Mi}
     # No memory limit: the copies of the ranks' state that the agent keeps for them count as its own.
   # Memory for those copies on each node; `outrider plan` gives a job's need. The agent keeps within it,
-  # and requests it plus 80 MiB in place of the memory above. 0: nothing is reserved, and copies may take
-  # half of the memory that is free.
+  # and requests it plus 80 MiB in place of the memory above. 0: the agent keeps no copies.
   copiesGiB: 0
   # Needed for the kernel log, devices and other users' processes. Without it, `outrider agent --once`
   # shows which collectors cannot work.
@@ -62,12 +61,13 @@ agent:
   # Folders on every node that are probed for hanging storage, such as /mnt/checkpoints.
   mounts: []
 
-# Namespaces with training jobs that Outrider may restart. Empty: it restarts none.
+# Namespaces with training jobs. Outrider reads pods only there, and restarts jobs only there.
 # Each gets the claim `outrider-agent`, by which its pods reach their node's agent.
 jobs:
   namespaces: []
-  # Read the pods and jobs of all namespaces, for their names, owners and ends.
-  readAllNamespaces: true
+  # Read the pods and jobs of all other namespaces too, for their names, owners and ends. That right
+  # includes the variables of all pods.
+  readAllNamespaces: false
   # More owners of pods that Outrider may read and patch, as {group: kubeflow.org, resource: mpijobs}.
   otherKinds: []
 

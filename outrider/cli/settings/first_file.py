@@ -275,8 +275,11 @@ def chart_values(name: str, alertmanager: str, mode: str = "observe") -> str:
         f"  witness: REGISTRY/outrider-witness:{__version__}",
         "nodes:",
         "  selector: nvidia.com/gpu.present=true",
+        "agent:",
+        "  # Memory that each GPU node reserves for copies of training state; 0: none are kept.",
+        "  copiesGiB: 0",
         "jobs:",
-        "  # Where Outrider may restart jobs, such as [training].",
+        "  # Where Outrider reads pods and may restart jobs, such as [training].",
         "  namespaces: []",
     ]
     if alertmanager:

@@ -30,8 +30,9 @@ data:
     [agent]
     state_dir = "/var/lib/outrider"
     metrics_address = "node"
-    {{- with .Values.agent.copiesGiB }}
-    copies_budget_bytes = {{ mul . 1073741824 }}
+    {{- if or .Values.agent.copiesGiB (not (regexMatch `(?m)^\s*copies_budget_bytes\s*=` .Values.config)) }}
+    {{- /* No copy fits into one byte; 0 would allow half of the node's free memory. */}}
+    copies_budget_bytes = {{ max 1 (mul .Values.agent.copiesGiB 1073741824) }}
     {{- end }}
     {{- with .Values.agent.users }}
     users = {{ toJson . }}
