@@ -330,7 +330,7 @@ async def test_a_witness_that_hears_a_job_corrects_one_that_forgot_it(
         writing = stack.enter_context(running(hearing.engine))
         await written_whole(hearing.ledger)
         deaf.job_ends.forget("j", Announce.SILENCE)
-        await deaf._read_controls()
+        await deaf.controls.read()
         with running(deaf.engine):
             async with asyncio.timeout(60):
                 while "over" not in (await controls_of(deaf.ledger))["j"]["data"]:
@@ -340,10 +340,10 @@ async def test_a_witness_that_hears_a_job_corrects_one_that_forgot_it(
             3,
             {"over": True},
         ) and "j" not in deaf.engine.jobs
-        await hearing._read_controls()
+        await hearing.controls.read()
         await written_whole(hearing.ledger)
         assert not writing.done()
-        await deaf._read_controls()
+        await deaf.controls.read()
         assert deaf.engine.jobs["j"].attempt == 3, "and who was wrong knows it again"
 
 
