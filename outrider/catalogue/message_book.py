@@ -8,13 +8,13 @@ of several files fit, the most specific one does (`_specificity`), whatever the 
 """
 
 import re
-import tomllib
 from collections.abc import Callable, Mapping
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 import msgspec
+import tomli  # compiled: it reads the 900 kB of entries in half the time of `tomllib`
 
 from outrider.base.errors import InputError
 from outrider.base.shell_commands import argument
@@ -213,7 +213,7 @@ def _load(log: Log) -> dict[str, KnownMessage]:
     return {
         name: msgspec.convert({"name": name, "log": log, "file": file, **entry}, KnownMessage)
         for file in _FILES[log]
-        for name, entry in tomllib.loads((folder / f"{file}.toml").read_text("utf-8")).items()
+        for name, entry in tomli.loads((folder / f"{file}.toml").read_text("utf-8")).items()
     }
 
 
