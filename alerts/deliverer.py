@@ -231,7 +231,7 @@ class DelivererMetrics:
     ) -> AsyncIterator[None]:
         """Serve `/metrics` if a port is configured.
 
-        Clients need one of `tokens` (viewers' tokens), if there are any.
+        Clients need one of `tokens` (of viewers or for metrics), if there are any.
 
         Raises:
             InputError: the address is not loopback and there are no tokens, the certificate
@@ -767,6 +767,7 @@ async def serve(config: Config) -> None:
         senders = make_senders(settings, ledger, config.get(SiteSection).name, switches, report)
         security = config.get(SecuritySection)
         tokens = security.viewer_tokens() if security.viewer_token_file else ()
+        tokens += security.metrics_tokens()
         async with metrics.serve(settings, ledger, tokens), scheduler_reports(config):
             holder = f"deliverer-{time.monotonic_ns():x}"
             jitter = random.Random()  # noqa: S311

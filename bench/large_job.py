@@ -26,7 +26,14 @@ from testbed.large_job.site import LargeSite
 async def measure(options: argparse.Namespace, folder: Path) -> dict[str, float]:
     """Play all scenes, and return their metrics."""
     began = time.monotonic()
-    site = LargeSite(folder, options.nodes, options.witnesses, options.hang, etcd=options.etcd)
+    site = LargeSite(
+        folder,
+        options.nodes,
+        options.witnesses,
+        options.hang,
+        etcd=options.etcd,
+        tls=not options.plain,
+    )
     async with site.running():
         gc.freeze()  # a collection of all nodes would stop the emulation for long
         gc.set_threshold(50_000, 20, 10)
@@ -58,6 +65,7 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, default=125, help="at least 14")
     parser.add_argument("--witnesses", type=int, default=3)
     parser.add_argument("--etcd", action="store_true", help="start an etcd of one as the ledger")
+    parser.add_argument("--plain", action="store_true", help="plain HTTP in place of TLS")
     parser.add_argument("--step", type=float, default=6.0, help="seconds of a step")
     parser.add_argument("--steps", type=int, default=10, help="steps of the scene without a fault")
     parser.add_argument("--hang", type=float, default=12.0, help="the job's hang_seconds")

@@ -121,7 +121,9 @@ class Agent:
         self.address = _node_address(config.get(FleetSection), node)
         self.log = AgentLog(node=node)
         self.loop = EventLoop(self._on_failure)
-        self.exposition = MetricsExposition(self.section.metrics_seconds)
+        self.exposition = MetricsExposition(
+            self.section.metrics_seconds, shows_jobs=security.has_metrics_token
+        )
         self._tls = _metrics_tls(self.section, self.log)
         self._metrics = _metrics_server(
             self.exposition, self.section, self.address, security, self._tls

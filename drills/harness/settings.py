@@ -58,6 +58,8 @@ def watch_settings(
     named = "".join(
         f'[[witness.members]]\nname = "{member.name}"\naddress = "{member.address}"\n'
         f"http_port = {member.http_port}\nheartbeat_port = {member.heartbeat_port}\n"
+        f'tls_cert = "{member.tls_cert}"\ntls_key = "{member.tls_key}"\n'
+        f'tls_ca = "{member.tls_ca}"\n'
         for member in members
     )
     keys = "".join(f'{key} = "{folder}/secrets/{name}"\n' for name, key in files.items())

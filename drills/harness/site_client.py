@@ -38,7 +38,11 @@ class SiteClient:
     ) -> None:
         self.members = {member.name: member for member in members}
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=timeout_seconds))
+        trust = next((member.trust() for member in self.members.values()), None)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=trust or True),
+            timeout=aiohttp.ClientTimeout(total=timeout_seconds),
+        )
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 
     async def __aenter__(self) -> Self:

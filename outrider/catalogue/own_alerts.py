@@ -29,7 +29,7 @@ _ALERTS: Final = (
         (
             "Run `outrider status`. If no witness answers, start the witnesses and read their "
             "logs.",
-            "If they answer, look at Prometheus's targets: the address, the viewers' token or a "
+            "If they answer, look at Prometheus's targets: the address, the token or a "
             "certificate is wrong.",
         ),
     ),

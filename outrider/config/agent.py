@@ -64,7 +64,8 @@ class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     #: is its name. It must be the same on all nodes. Empty: the nodes' addresses in `[fleet]`.
     copies_host: str = ""
     #: Address of the agent's `/metrics` endpoint; `"node"` is the node's own address. Any address
-    #: but loopback requires `[security] viewer_token_file`.
+    #: but loopback requires `[security] metrics_token_file` or `viewer_token_file`, and so do the
+    #: series about jobs.
     metrics_address: str = "127.0.0.1"
     #: TCP port of the `/metrics` endpoint. 0: disabled. Range: 0 to 65535.
     metrics_port: int = 9470

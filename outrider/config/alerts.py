@@ -154,7 +154,7 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     #: first pause takes 1 s; then one message is tried, and the pause doubles if it fails.
     breaker_seconds: float = 30.0
     #: Address of the deliverer's `/metrics` endpoint. Any address but loopback requires
-    #: `[security] viewer_token_file`.
+    #: `[security] metrics_token_file` or `viewer_token_file`.
     metrics_address: str = "127.0.0.1"
     #: TCP port of the deliverer's `/metrics` endpoint. 0: disabled.
     metrics_port: int = 0

@@ -108,8 +108,11 @@ class SecuritySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     operator_token_file: SitePath = ""
     #: Bearer token for read access: status, incidents, console and metrics.
     viewer_token_file: SitePath = ""
-    #: Bearer token for the metrics of agents, in place of the viewers' token: then no token that
-    #: reads incidents is on a GPU node.
+    #: Bearer token for Prometheus, which reads the metrics of all services and nothing else. Agents
+    #: accept it in place of the viewers' token.
+    metrics_token_file: SitePath = ""
+    #: Bearer token for the metrics of agents, in place of both: then a GPU node needs no token that
+    #: a witness accepts.
     agent_metrics_token_file: SitePath = ""
     #: Kubernetes service account, as `NAMESPACE/NAME`, whose pods get the credential of their node
     #: from the witnesses. Requires `node_key_file`.
@@ -130,10 +133,19 @@ class SecuritySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         """Return all that give roles to groups: the site's proxy, and the teams."""
         return self.proxy, *self.teams
 
+    @property
+    def has_metrics_token(self) -> bool:
+        """Whether an agent's metrics need a token."""
+        return any((self.agent_metrics_token_file, self.metrics_token_file, self.viewer_token_file))
+
     def agent_metrics_tokens(self) -> tuple[str, ...]:
         """Return the tokens that read an agent's metrics; none: anyone may. Raises InputError."""
-        path = self.agent_metrics_token_file or self.viewer_token_file
+        path = self.agent_metrics_token_file or self.metrics_token_file or self.viewer_token_file
         return read_secrets(Path(path)) if path else ()
+
+    def metrics_tokens(self) -> tuple[str, ...]:
+        """Return the tokens that read only metrics, if there are any. Raises InputError."""
+        return self._lines("metrics_token_file") if self.metrics_token_file else ()
 
     def node_keys(self) -> tuple[bytes, ...]:
         """Return the keys for nodes' credentials, the one to derive with first. Raises InputError.

@@ -5,9 +5,11 @@ and new connections.
 """
 
 import asyncio
+import ssl
 import time
 from collections import Counter
 from collections.abc import Callable
+from functools import cache
 from typing import Final
 
 from collectors.agent.uplink import transport
@@ -36,6 +38,7 @@ class Connection(asyncio.BufferedProtocol):
         self, source: str, target: tuple[str, int], name: str, counts: Counter[str]
     ) -> None:
         self.is_cut = False
+        self._tls: ssl.SSLContext | None = None
         self._source = source
         self._target = target
         self._name = name
@@ -59,7 +62,7 @@ class Connection(asyncio.BufferedProtocol):
         await asyncio.sleep(after_seconds)
         try:
             await asyncio.get_running_loop().create_connection(
-                lambda: self, *self._target, local_addr=(self._source, 0)
+                lambda: self, *self._target, local_addr=(self._source, 0), ssl=self._tls
             )
         except OSError as error:
             self.connection_lost(error)
@@ -106,6 +109,9 @@ class Connection(asyncio.BufferedProtocol):
         raise NotImplementedError
 
 
+_trust = cache(Member.trust)
+
+
 def _lines(headers: Headers) -> str:
     return "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
 
@@ -115,6 +121,7 @@ class _WitnessConnection(Connection):
 
     def __init__(self, source: str, member: Member, headers: Headers, counts: Counter[str]) -> None:
         super().__init__(source, (member.address, member.http_port), member.name, counts)
+        self._tls = _trust(member)
         host = f"{member.address}:{member.http_port}"
         self._first_lines = _lines({"Host": host, "Accept-Encoding": "identity"})
         self._node_lines = _lines(headers)

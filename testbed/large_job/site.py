@@ -47,6 +47,7 @@ from drills.harness.site_client import SiteClient
 from drills.harness.site_processes import SiteProcesses
 from drills.harness.site_secrets import remove_secrets
 from outrider.base.system.linux import die_with_parent
+from outrider.cli.settings.certificates import issue_certificates
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection, replace_secret
 from outrider.protocol.credentials import AgentCredential
@@ -87,19 +88,34 @@ class LargeSite:
     """
 
     def __init__(
-        self, folder: Path, nodes: int, witnesses: int, hang_seconds: float, *, etcd: bool
+        self,
+        folder: Path,
+        nodes: int,
+        witnesses: int,
+        hang_seconds: float,
+        *,
+        etcd: bool,
+        tls: bool = True,
     ) -> None:
         self.webhooks: list[tuple[float, str, Data]] = []
         self.nodes: list[LargeJobNode] = []
         self.folder = folder
         self._count = nodes
         self.members = free_members(witnesses)
+        if tls:
+            own, authority = (f"{folder}/secrets/{name}.pem" for name in ("witness", "ca"))
+            self.members = tuple(
+                msgspec.structs.replace(member, tls_cert=own, tls_key=own, tls_ca=authority)
+                for member in self.members
+            )
         self._etcd = EtcdCluster(folder / "etcd", 1 if etcd else 0)
         self._receiver_port = free_port()
         self._names = [f"gpu-{number:05}" for number in range(nodes + SPARES)]
         self._endpoint = ("127.0.0.1", free_port())
         self._processes = SiteProcesses(self._write_config(hang_seconds), folder, cwd=folder)
         self._config = self._processes.config
+        if tls:
+            issue_certificates(self._config)
         self._context = multiprocessing.get_context("spawn")
         self._is_silent = self._context.RawArray("b", len(self._names))
         settings = PartnerSettings(

@@ -83,7 +83,7 @@ async def pager() -> AsyncIterator[Pager]:
 
 @pytest.fixture
 async def exporter() -> AsyncIterator[web.AppRunner]:
-    """Pages of three witnesses and an agent, shown to those with the viewers' token."""
+    """Pages of three witnesses and an agent, shown to those with the token for metrics."""
 
     async def metrics(request: web.Request) -> web.Response:
         if request.headers.get("Authorization") != f"Bearer {TOKEN}":
@@ -173,10 +173,10 @@ def write_site_file(folder: Path, exporter: web.AppRunner, alertmanager: str, pa
     assert ALERTMANAGER in added and RECEIVER in added
     added = added.replace(ALERTMANAGER, alertmanager).replace(RECEIVER, pager.url)
     path.write_text(f"{text}\n[agent]\nmetrics_port = {agent}\n\n{added}")
-    viewer = folder / "outrider-state" / "secrets" / "viewer"
-    viewer.parent.mkdir(parents=True)
-    viewer.write_text(f"{TOKEN}\n{'cd' * 32}\n")  # the second is about to end
-    viewer.chmod(0o600)
+    token = folder / "outrider-state" / "secrets" / "metrics"
+    token.parent.mkdir(parents=True)
+    token.write_text(f"{TOKEN}\n{'cd' * 32}\n")  # the second is about to end
+    token.chmod(0o600)
 
 
 @pytest.mark.slow

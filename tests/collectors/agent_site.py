@@ -26,6 +26,7 @@ class Site:
         self.node = node
         write_secret(folder / "key")
         write_secret(folder / "token")
+        write_secret(folder / "metrics")
         security = SecuritySection(
             heartbeat_key_file=str(folder / "key"), agent_token_file=str(folder / "token")
         )
@@ -57,6 +58,11 @@ class Site:
         self.slots = folder / "run" / "n1" / "slots"
         self.processes: list[subprocess.Popen[bytes]] = []
 
+    def require_metrics_token(self) -> None:
+        """Name the token in the configuration, which series about jobs need."""
+        keys = f'[security]\nmetrics_token_file = "{self.folder}/metrics"'
+        self.config.write_text(self.config.read_text().replace("[security]", keys))
+
     def start(self, startup: str = "", limits=None) -> subprocess.Popen[bytes]:
         with open(self.folder / "agent.log", "ab") as log:
             command = [sys.executable, "-m", "collectors.agent", str(self.config), "n1"]
@@ -79,7 +85,12 @@ class Site:
         self.witnesses[0].first("probe")
 
     def metrics(self) -> str:
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.metrics_port}/metrics") as answer:
+        token = (self.folder / "metrics").read_text().strip()
+        request = urllib.request.Request(
+            f"http://127.0.0.1:{self.metrics_port}/metrics",
+            headers={"Authorization": f"Bearer {token}"},
+        )
+        with urllib.request.urlopen(request) as answer:
             return answer.read().decode()
 
     def close(self) -> None:

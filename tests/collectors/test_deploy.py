@@ -76,7 +76,7 @@ def test_targets_with_tls_use_https(tmp_path: Path) -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool")
 def test_promtool_accepts_the_configuration(tmp_path: Path) -> None:
     shutil.copy(DEPLOY / "prometheus/prometheus.yml", tmp_path)
-    (tmp_path / "viewer.token").write_text("x" * 32)
+    (tmp_path / "metrics.token").write_text("x" * 32)
     (tmp_path / "o.toml").write_text(CONFIG)
     CliRunner().invoke(targets, ["--config", str(tmp_path / "o.toml"), str(tmp_path / "targets")])
     CliRunner().invoke(rules, ["--config", str(tmp_path / "o.toml"), str(tmp_path / "rules")])

@@ -125,6 +125,7 @@ def test_bounds_number_of_jobs_and_removes_ended_ones() -> None:
 @pytest.mark.real
 def test_real_agent_serves_job_metrics(make_site: Callable[..., Site]) -> None:
     site = make_site()
+    site.require_metrics_token()
     site.start()
     rank = AgentClient(site.socket)
     hello = {
@@ -175,3 +176,16 @@ def test_the_many_jobs_of_one_user_do_not_displace_that_of_another() -> None:
         bench.now += 1.0
         bench.observe("process_exit", 1, job=f"j{number}", user=1001)
     assert bench.read("outrider_job_step", job="llm") == 7
+
+
+def test_an_agent_without_a_token_shows_no_job(make_site: Callable[..., Site]) -> None:
+    site = make_site()
+    site.start()
+    rank = AgentClient(site.socket)
+    rank.request({"hello": "rank", "job": "j1", "slot": 0, "rank": 0})
+    rank.send({"event": {"kind": "step", "value": 7, "data": {"step_s": 1.0}}})
+    site.witnesses[0].first("step")
+    before = site.metrics()
+    text = until(lambda: (text := site.metrics()) != before and text)
+    rank.close()
+    assert 'outrider_agent_slots{node="n1"} 1.0' in text and 'job="j1"' not in text

@@ -434,7 +434,7 @@ def configure(folder: Path, shipped: Path, found: Path, token: str) -> None:
         "127.0.0.1:9093", "127.0.0.1:9"
     )  # none: this machine may run an Alertmanager
     (folder / "prometheus.yml").write_text(text.replace("targets/", f"{found}/"))
-    (folder / "viewer.token").write_text(token)
+    (folder / "metrics.token").write_text(token)
     (folder / "rules").mkdir()
     (folder / "rules" / "outrider.rules.yml").write_text(
         dump(rule_file("s1", AlertsConfig()), "test").replace(

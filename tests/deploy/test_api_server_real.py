@@ -172,6 +172,30 @@ def upgraded(cluster: ApiServer) -> ApiServer:
     return cluster
 
 
+def test_a_renewal_keeps_the_authority_and_the_pods(upgraded: ApiServer) -> None:
+    def read() -> tuple[dict[str, str], str]:
+        get = "kubectl -n outrider get"
+        pods = upgraded.shell(f"{get} statefulset,daemonset -o jsonpath={{..spec.template}}")
+        return json.loads(upgraded.shell(f"{get} secret outrider -o jsonpath={{.data}}")), pods
+
+    before, pods = read()
+    upgraded.shell(f"{documented('helm upgrade outrider')} --set tls.serial=2")
+    after, same_pods = read()
+    changed = {name for name in before if before[name] != after[name]}
+    assert (changed, same_pods) == ({"witness.pem", "agent.pem", "serial"}, pods)
+
+
+def test_an_upgrade_does_not_turn_tls_on(cluster: ApiServer) -> None:
+    options = "old deploy/helm/outrider --namespace old"
+    uses_tls = "helm get manifest old --namespace old | grep -c tls_cert || true"
+    cluster.shell(f"helm install {options} --create-namespace --set tls.enabled=false")
+    cluster.shell(f"helm upgrade {options} --reset-values")
+    assert cluster.shell(uses_tls) == "0\n"
+    cluster.shell(f"helm upgrade {options} --set tls.enabled=true")
+    assert cluster.shell(uses_tls) != "0\n"
+    cluster.shell("helm uninstall old --namespace old --no-hooks")
+
+
 def test_the_example_pod_is_admitted_at_the_baseline_level(upgraded: ApiServer) -> None:
     labels = {"pod-security.kubernetes.io/enforce": "baseline"}
     upgraded.create("Namespace", "", metadata={"name": "tenant", "labels": labels})

@@ -177,8 +177,8 @@ def test_services_can_read_the_rendered_configuration(
         ports = {port["port"] for port in services[member.address.split(".")[0]]["ports"]}
         assert {member.http_port, member.heartbeat_port} <= ports
     (secret,) = [manifest for manifest in objects if manifest["kind"] == "Secret"]
-    named = set(re.findall(r"/etc/outrider-secrets/([\w-]+)", settings(objects)))
-    assert named | {"ledger-key"} == secret["data"].keys()
+    named = set(re.findall(r"/etc/outrider-secrets/([\w.-]+)", settings(objects)))
+    assert named | {"ledger-key", "ca.key", "serial"} == secret["data"].keys()
     assert config.get(SecuritySection).shared_by_nodes() == ((), ())
 
 
@@ -186,7 +186,7 @@ def test_gpu_nodes_get_no_key_and_no_token_of_people() -> None:
     (agents,) = [manifest for manifest in render({}) if manifest["kind"] == "DaemonSet"]
     volumes = agents["spec"]["template"]["spec"]["volumes"]
     (secret,) = [volume["secret"] for volume in volumes if "secret" in volume]
-    assert {item["key"] for item in secret["items"]} == {"agent-metrics"}
+    assert {item["key"] for item in secret["items"]} == {"agent-metrics", "ca.pem", "agent.pem"}
 
 
 def test_the_job_that_checks_nodes_is_valid_and_its_options_exist() -> None:

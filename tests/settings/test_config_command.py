@@ -66,7 +66,11 @@ def test_one_machine_runs_three_witnesses_with_files_for_their_secrets(here: Pat
         len({(member.address, member.http_port, member.heartbeat_port) for member in members}) == 3
     )
     secrets = sorted((here / "secrets").iterdir())
-    assert [secret.name for secret in secrets] == ["ledger-key", "node-key", "operator", "viewer"]
+    secrets = [secret for secret in secrets if secret.name != "ca.pem"]  # which is public
+    assert {secret.name for secret in secrets} == {
+        *("ledger-key", "node-key", "operator", "viewer", "metrics"),
+        *("ca.key", "witness.pem", "agent.pem"),
+    }
     assert {secret.stat().st_mode & 0o777 for secret in secrets} == {0o600}
 
 

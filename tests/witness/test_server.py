@@ -28,6 +28,7 @@ from outrider.signals import Signal, encode_batch
 AGENT, VIEWER, OPERATOR = (
     {"Authorization": f"Bearer {word}"} for word in ("a" * 32, "v" * 32, "o" * 32)
 )
+METRICS = {"Authorization": f"Bearer {'m' * 32}"}
 RATE = 1000
 POLICY = Policy(mode="advise")
 
@@ -37,9 +38,7 @@ class Site:
 
     def __init__(self, ledger: SqliteLedger) -> None:
         self.ledger, self.received = ledger, list[Signal]()
-        access = Access(
-            {Role.AGENT: ("a" * 32,), Role.VIEWER: ("v" * 32,), Role.OPERATOR: ("o" * 32,)}
-        )
+        access = Access({role: (role[0] * 32,) for role in Role if role is not Role.ANYONE})
         self.pages = HttpRoutes(access, Config({}, None), ledger, self._status)
         self.board = agents.OrderBoard(ledger)
         agents.add_routes(
@@ -93,6 +92,9 @@ def batch(count: int = 1, first: int = 1) -> bytes:
         ("GET", "/v1/status", VIEWER, 200),
         ("GET", "/v1/status", OPERATOR, 200),
         ("GET", "/metrics", VIEWER, 200),
+        ("GET", "/metrics", METRICS, 200),
+        ("GET", "/metrics", AGENT, 403),
+        ("GET", "/v1/incidents", METRICS, 403),
         ("POST", "/v1/pause", VIEWER, 403),
         ("POST", "/v1/signals", OPERATOR, 403),
         ("GET", "/v1/orders?node=n1", VIEWER, 403),

@@ -39,9 +39,11 @@ class MetricsExposition:
 
     Args:
         seconds: shortest time between two renderings.
+        shows_jobs: whether series about jobs are included; they tell of other users' work.
     """
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, *, shows_jobs: bool = True) -> None:
+        self._shows_jobs = shows_jobs
         self.sources: list[Callable[[], Iterable[MetricFamily]]] = []
         self.failures = 0
         self._seconds = seconds
@@ -74,7 +76,12 @@ class MetricsExposition:
                         merged[family.name] = known._replace(samples=known.samples + family.samples)
             except Exception:
                 self.failures += 1
-        return list(merged.values())
+        if self._shows_jobs:
+            return list(merged.values())
+        return [
+            family._replace(samples=[sample for sample in family.samples if "job" not in sample[0]])
+            for family in merged.values()
+        ]
 
     def _render_family(self, family: MetricFamily) -> bytes:
         before = self._rendered.get(family.name)

@@ -86,6 +86,13 @@ config: ""
 # The keys of each are in /etc/outrider-own/NAME/ in the pods of witnesses and deliverers.
 ownSecrets: []
 
+tls:
+  # Whether witnesses and all metrics use TLS, with certificates that the chart generates. auto: yes,
+  # unless the release was installed without it.
+  enabled: auto
+  # Raise it to renew the certificates. No pod is restarted.
+  serial: 1
+
 monitoring:
   # The following need the Prometheus operator.
   serviceMonitor: false

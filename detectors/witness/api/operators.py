@@ -133,7 +133,7 @@ def add_routes(
         return answer(entries)
 
     routes.add("GET", "/healthz", healthz, Role.ANYONE)
-    routes.add("GET", "/metrics", metrics_page, Role.VIEWER)
+    routes.add("GET", "/metrics", metrics_page, Role.METRICS)
     routes.add("GET", "/v1/status", status, Role.VIEWER, teams=True)
     routes.add("GET", "/v1/incidents", incidents, Role.VIEWER, teams=True)
     routes.add("GET", "/v1/incidents/{incident}", incident, Role.VIEWER, teams=True)

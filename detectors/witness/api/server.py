@@ -251,11 +251,12 @@ class Role(StrEnum):
     """What a bearer token allows.
 
     `agent` sends signals and fetches orders, `viewer` reads, `operator` reads and gives commands.
-    `anyone` needs no token.
+    `metrics` reads only metrics, as viewers may too. `anyone` needs no token.
     """
 
     ANYONE = "anyone"
     AGENT = "agent"
+    METRICS = "metrics"
     VIEWER = "viewer"
     OPERATOR = "operator"
 
@@ -279,6 +280,7 @@ class Caller:
     def granted(grants: list[tuple[Role, Team | None]], person: str = "") -> Caller:
         """Return a caller with roles of teams and of the site (None); operators are viewers."""
         grants = grants + [(Role.VIEWER, team) for role, team in grants if role is Role.OPERATOR]
+        grants += [(Role.METRICS, team) for role, team in grants if role is Role.VIEWER]
         return Caller(
             frozenset({Role.ANYONE, *(role for role, team in grants if team is None)}),
             team_roles=tuple((role, team) for role, team in grants if team is not None),
@@ -341,7 +343,7 @@ class Access:
         Raises:
             InputError: a file cannot be used.
         """
-        tokens = {Role.AGENT: section.shared_by_nodes()[1]}
+        tokens = {Role.AGENT: section.shared_by_nodes()[1], Role.METRICS: section.metrics_tokens()}
         if section.operator_token_file:
             tokens[Role.OPERATOR] = section.operator_tokens()
         if section.viewer_token_file:

@@ -33,6 +33,7 @@ from detectors.witness.api.client import Client, RefusedError, is_listening, sta
 from outrider.base.errors import InputError, OutriderError
 from outrider.base.plurals import counted
 from outrider.base.shell_commands import outrider_command
+from outrider.base.system.addresses import is_loopback
 from outrider.base.system.safe_paths import check_folder
 from outrider.base.system.service_start import bind_error, write_error
 from outrider.base.system.site_commands import scontrol
@@ -396,10 +397,12 @@ def check_secrets(checked: CheckedNode) -> Iterator[CheckResult]:
         ("key of the nodes' credentials", security.node_key_file, security.node_keys),
         ("operators' token", security.operator_token_file, security.operator_tokens),
         ("viewers' token", security.viewer_token_file, security.viewer_tokens),
+        ("metrics token", security.metrics_token_file, security.metrics_tokens),
     ):
         if path and os.path.exists(path):
             files.append((what, read_all))
-            if checked.is_gpu_node and not checked.local_witnesses and what != "viewers' token":
+            is_for_nodes = what in ("viewers' token", "metrics token")
+            if checked.is_gpu_node and not checked.local_witnesses and not is_for_nodes:
                 fixes[what] = f"remove {path}: a GPU node does not need it"
     for what, read in files:
         try:
@@ -623,7 +626,11 @@ def check_certificates(checked: CheckedNode) -> Iterator[CheckResult]:
     Both are needed: a listener continues with the previous certificate if a renewal wrote a bad
     file, and it may not present one that was renewed correctly.
     """
-    for member in checked.config.get(WitnessSection).members:
+    members = checked.config.get(WitnessSection).members
+    if plain := [each.name for each in members if not (each.tls_cert or is_loopback(each.address))]:
+        text = f"tokens travel to {', '.join(plain)} in clear text"
+        yield CheckResult("tls", "warn", text, "turn on TLS (docs/how-to/tls.md)")
+    for member in members:
         if member.tls_cert:
             for result in _presented(member):
                 # Before the first start it is expected that no witness presents a certificate.

@@ -401,6 +401,7 @@ node_key_file = "{state}/secrets/nodes"
 node_credential_file = "{state}/secrets/this-node"
 operator_token_file = "{state}/secrets/operator"
 viewer_token_file = "{state}/secrets/viewer"
+metrics_token_file = "{state}/secrets/metrics"
 """
 
 

@@ -51,6 +51,21 @@ config.add_command(init)
 
 @config.command()
 @subcommand_config_option
+def certificates(config: Path | None) -> int:
+    """Create or renew the TLS certificates of witnesses and agents that the configuration names.
+
+    They are signed by the authority in `tls_ca`, whose key is beside it with the suffix `.key`.
+    Both are created if there is none. Services use a new certificate without a restart.
+    """
+    from outrider.cli.settings.certificates import issue_certificates  # not in the agent's image
+
+    for path in issue_certificates(read_config(require_config(config))):
+        click.echo(f"wrote {path}")
+    return 0
+
+
+@config.command()
+@subcommand_config_option
 def check(config: Path | None) -> int:
     """Read the configuration file as every service does, and report all errors in it.
 

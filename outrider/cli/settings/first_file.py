@@ -24,6 +24,7 @@ from outrider.base.errors import InputError
 from outrider.base.hostlist import compress, expand
 from outrider.base.plurals import counted
 from outrider.base.shell_commands import outrider_command, quote
+from outrider.base.system.addresses import is_loopback
 from outrider.base.system.site_commands import scontrol
 from outrider.cli.topology.discovered import DiscoveredSite, to_toml
 from outrider.cli.topology.sources import slurm
@@ -35,7 +36,17 @@ from outrider.model.fleet import Fleet
 Scheduler = Literal["slurm", "kubernetes", "hosts"]
 #: After so many names without an address, no more are looked up: each can take seconds.
 LOOKUPS_FAILED_MAX: Final = 3
-SECRETS: Final = ("node-key", "ledger-key", "operator", "viewer")
+SECRETS: Final = ("node-key", "ledger-key", "operator", "viewer", "metrics")
+#: A certificate and its key share a file, so that a renewal replaces both at once.
+_AGENT_TLS: Final = (
+    'metrics_tls_cert = "secrets/agent.pem"  # to renew: outrider config certificates',
+    'metrics_tls_key = "secrets/agent.pem"',
+)
+_WITNESS_TLS: Final = (
+    'tls_cert = "secrets/witness.pem"  # on witnesses only',
+    'tls_key = "secrets/witness.pem"',
+    'tls_ca = "secrets/ca.pem"',
+)
 VALUES_FILE: Final = "outrider-values.yaml"
 EXAMPLE: Final = "outrider config init --nodes 'gpu[001-128]' --gpus 8"
 
@@ -58,6 +69,11 @@ class Answers:
     alertmanager: str
     mode: str = "observe"
     folder: Path | None = None
+
+    @property
+    def has_tls(self) -> bool:
+        """Whether other machines can reach the witnesses."""
+        return not all(map(is_loopback, self.witnesses))
 
 
 @click.command()
@@ -112,7 +128,8 @@ def init(
     """Write a small configuration file for this site, with comments.
 
     In a terminal, it prompts for values that it cannot detect and that are not given as options. It
-    never overwrites a file.
+    never overwrites a file. It also creates keys and tokens, and certificates unless the witnesses
+    are on a loopback address.
     """
     chosen = scheduler or find_scheduler()
     path = out or Path(VALUES_FILE if chosen == "kubernetes" else DEFAULT_CONFIG)
@@ -151,7 +168,12 @@ def init(
         raise InputError("must be 1, 3 or 5 machines", key="--witnesses")
     _write(path, configuration(answers))
     try:
-        read_config(path)
+        config = read_config(path)
+        if answers.has_tls:
+            # The agent's image lacks the library.
+            from outrider.cli.settings.certificates import issue_certificates
+
+            issue_certificates(config, renew=False)
     except Exception:
         path.unlink()
         raise
@@ -167,12 +189,13 @@ def init(
             " port 2379,\nor change [ledger] endpoints (docs/how-to/witnesses.md);\n"
             "then start the witnesses"
         )
+    shared = "viewer,metrics" + ",ca.pem,agent.pem" * answers.has_tls
     store = f"umask 077; cat > {quote(secrets / 'node')}"
     enroll = [outrider_command("enroll", "NODE", config=path), "| ssh NODE", quote(store)]
     click.echo(
         f"wrote {path} ({counted(len(site.nodes), 'node')}) and {secrets}\n"
         "next: copy both to the same place on every witness. A GPU node gets the file,\n"
-        "secrets/viewer and a credential of its own, and no other secret:\n"
+        f"secrets/{{{shared}}} and a credential of its own, and no other secret:\n"
         f"  {' '.join(enroll)}\n"
         f"{start} and agents, and run on each machine\n"
         f"  {outrider_command('doctor', config=path.absolute())}"
@@ -208,9 +231,11 @@ def configuration(answers: Answers) -> str:
         'node_credential_file = "secrets/node"  # on each GPU node its own: outrider enroll NODE',
         'operator_token_file = "secrets/operator"',
         'viewer_token_file = "secrets/viewer"',
+        'metrics_token_file = "secrets/metrics"  # for Prometheus',
         "",
         "[agent]",
         'metrics_address = "node"  # so that Prometheus reaches it',
+        *(_AGENT_TLS if answers.has_tls else ()),
         "",
         "[witness]",
         f"state_dir = {_text(state)}",
@@ -225,6 +250,7 @@ def configuration(answers: Answers) -> str:
             f"address = {_text(host)}",
             f"http_port = {HTTP_PORT + port}",
             f"heartbeat_port = {HEARTBEAT_PORT + port}",
+            *(_WITNESS_TLS if answers.has_tls else ()),
         ]
     lines += ["", "[ledger]"]
     if several:
@@ -239,7 +265,8 @@ def configuration(answers: Answers) -> str:
     if answers.folder:
         lines += ["", "[snapshots]", f"root = {_text(answers.folder / 'snapshots')}"]
     host = f"[{members[0]}]" if ":" in members[0] else members[0]
-    console = f"http://{host}:{HTTP_PORT}/console/#/incident/{{incident}}"
+    scheme = "https" if answers.has_tls else "http"
+    console = f"{scheme}://{host}:{HTTP_PORT}/console/#/incident/{{incident}}"
     lines += ["", "[alerts]", f"console_url = {_text(console)}  # as a browser reaches it"]
     if answers.alertmanager:
         urls = _text(answers.alertmanager)
@@ -286,7 +313,7 @@ def chart_values(name: str, alertmanager: str, mode: str = "observe") -> str:
         lines += [
             "config: |",
             "  [alerts]  # the link works through `kubectl port-forward`; put your ingress here",
-            '  console_url = "http://127.0.0.1:9480/console/#/incident/{incident}"',
+            '  console_url = "https://127.0.0.1:9480/console/#/incident/{incident}"',
             "  [[alerts.alertmanagers]]",
             '  name = "alertmanager"',
             f"  urls = [{_text(alertmanager)}]",

@@ -22,6 +22,28 @@ true
 {{- end -}}
 {{- end -}}
 
+{{/* Not empty if the site uses TLS. An upgrade does not turn it on by itself: clients would be cut off. */}}
+{{- define "outrider.tls" -}}
+{{- $enabled := dig "enabled" "auto" (.Values.tls | default dict) | toString -}}
+{{- $known := lookup "v1" "Secret" .Release.Namespace (include "outrider.name" .) | default dict -}}
+{{- if or (eq $enabled "true") (and (eq $enabled "auto") (or (not $known) (dig "data" "witness.pem" "" $known))) -}}
+true
+{{- end -}}
+{{- end -}}
+
+{{/* Changes when pods must restart. They reload certificates by themselves. */}}
+{{- define "outrider.checksum" -}}
+{{ print (toJson (omit .Values "tls")) (include "outrider.tls" .) | sha256sum }}
+{{- end -}}
+
+{{- define "outrider.memberTls" -}}
+{{- if include "outrider.tls" . }}
+tls_cert = "/etc/outrider-secrets/witness.pem"
+tls_key = "/etc/outrider-secrets/witness.pem"
+tls_ca = "/etc/outrider-secrets/ca.pem"
+{{- end -}}
+{{- end -}}
+
 {{- define "outrider.secretVolume" -}}
 - name: secrets
   secret:
@@ -34,6 +56,10 @@ true
 {{ include "outrider.secretVolume" . }}
     items:
       - {key: agent-metrics, path: agent-metrics}
+      {{- if include "outrider.tls" . }}
+      - {key: ca.pem, path: ca.pem}
+      - {key: agent.pem, path: agent.pem}
+      {{- end }}
 - name: identity
   projected:
     sources:

@@ -18,7 +18,7 @@ spec:
       labels: {{- include "outrider.labels" . | nindent 8 }}
         app.kubernetes.io/component: agent
       annotations:
-        checksum/config: {{ toJson .Values | sha256sum }}
+        checksum/config: {{ include "outrider.checksum" . }}
     spec:
       serviceAccountName: {{ $name }}-agent
       # Probes and heartbeats use the node's own address, and ranks are processes of the host.

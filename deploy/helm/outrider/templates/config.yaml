@@ -1,4 +1,5 @@
 {{- $name := include "outrider.name" . -}}
+{{- $tls := include "outrider.tls" . -}}
 {{- if and (eq .Values.ledger.backend "etcd") (not .Values.ledger.etcd.endpoints) }}
 {{- fail "ledger.etcd.endpoints: name the clients' URLs of your etcd, or set ledger.backend to sqlite" }}
 {{- end }}
@@ -25,11 +26,16 @@ data:
     agent_metrics_token_file = "/etc/outrider-secrets/agent-metrics"
     operator_token_file = "/etc/outrider-secrets/operator"
     viewer_token_file = "/etc/outrider-secrets/viewer"
+    metrics_token_file = "/etc/outrider-secrets/metrics"
     {{- include "outrider.moreKeys" (list .Values.config "security") | indent 4 }}
 
     [agent]
     state_dir = "/var/lib/outrider"
     metrics_address = "node"
+    {{- if $tls }}
+    metrics_tls_cert = "/etc/outrider-secrets/agent.pem"
+    metrics_tls_key = "/etc/outrider-secrets/agent.pem"
+    {{- end }}
     {{- if or .Values.agent.copiesGiB (not (regexMatch `(?m)^\s*copies_budget_bytes\s*=` .Values.config)) }}
     {{- /* No copy fits into one byte; 0 would allow half of the node's free memory. */}}
     copies_budget_bytes = {{ max 1 (mul .Values.agent.copiesGiB 1073741824) }}
@@ -68,6 +74,7 @@ data:
     listen = "0.0.0.0"
     http_port = 9481
     heartbeat_port = 9491
+    {{- include "outrider.memberTls" $ | indent 4 }}
     {{- end }}
     {{- else }}
     shared_vantage_ok = true
@@ -79,6 +86,7 @@ data:
     listen = "0.0.0.0"
     http_port = {{ add 9480 . }}
     heartbeat_port = {{ add 9490 . }}
+    {{- include "outrider.memberTls" $ | indent 4 }}
     {{- end }}
     {{- end }}
 
@@ -103,7 +111,11 @@ data:
     {{- /* The deliverer's metrics. TOML allows the table [alerts] once, and `config` may have it. */}}
     {{- $header := `(?m)^[ \t]*\[alerts\].*$` }}
     {{- if not (regexMatch $header $config) }}{{ $config = print $config "\n[alerts]" }}{{ end }}
-    {{- $config = regexReplaceAll $header $config "[alerts]\nmetrics_address = \"0.0.0.0\"\nmetrics_port = 9484" }}
+    {{- $keys := "[alerts]\nmetrics_address = \"0.0.0.0\"\nmetrics_port = 9484" }}
+    {{- range $tls | empty | ternary list (list "cert" "key") }}
+    {{- $keys = printf "%s\nmetrics_tls_%s = \"/etc/outrider-secrets/witness.pem\"" $keys . }}
+    {{- end }}
+    {{- $config = regexReplaceAll $header $config $keys }}
     {{- end }}
     {{- with $config }}
 
@@ -121,6 +133,29 @@ metadata:
     helm.sh/resource-policy: keep
 type: Opaque
 data:
-  {{- range list "node-key" "ledger-key" "agent-metrics" "operator" "viewer" }}
+  {{- range list "node-key" "ledger-key" "agent-metrics" "operator" "viewer" "metrics" }}
   {{ . }}: {{ dig "data" . (randAlphaNum 48 | sha256sum | b64enc) ($known | default dict) }}
+  {{- end }}
+  {{- if $tls }}
+  {{- $data := dig "data" dict ($known | default dict) }}
+  {{- $serial := dig "serial" 1 (.Values.tls | default dict) | toString | b64enc }}
+  {{- if ne $serial (dig "serial" "" $data) }}
+  {{- /* As in outrider/cli/settings/certificates.py. The authority outlasts a renewal. */}}
+  {{- $ca := "" }}
+  {{- if hasKey $data "ca.key" }}
+  {{- $ca = buildCustomCert (index $data "ca.pem") (index $data "ca.key") }}
+  {{- else }}
+  {{- $ca = genCAWithKey "Outrider's authority" 7300 (genPrivateKey "ecdsa") }}
+  {{- end }}
+  {{- $data = dict "ca.pem" (b64enc $ca.Cert) "ca.key" (b64enc $ca.Key) "serial" $serial }}
+  {{- $hosts := list "localhost" }}
+  {{- range list "" "-witness-0" "-witness-1" "-witness-2" }}
+  {{- $hosts = append $hosts (printf "%s%s.%s.svc" $name . $.Release.Namespace) }}
+  {{- end }}
+  {{- $witness := genSignedCertWithKey "Outrider" (list "127.0.0.1") $hosts 3650 $ca (genPrivateKey "ecdsa") }}
+  {{- $agent := genSignedCertWithKey "Outrider" nil (list "outrider-agent") 3650 $ca (genPrivateKey "ecdsa") }}
+  {{- $_ := set $data "witness.pem" (print $witness.Cert $witness.Key | b64enc) }}
+  {{- $_ = set $data "agent.pem" (print $agent.Cert $agent.Key | b64enc) }}
+  {{- end }}
+  {{- pick $data "ca.pem" "ca.key" "witness.pem" "agent.pem" "serial" | toYaml | nindent 2 }}
   {{- end }}

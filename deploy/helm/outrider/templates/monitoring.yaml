@@ -61,7 +61,13 @@ spec:
     {{- range $ports }}
     - port: {{ . }}
       authorization:
-        credentials: {name: {{ $name }}, key: {{ eq $part "agent" | ternary "agent-metrics" "viewer" }}}
+        credentials: {name: {{ $name }}, key: {{ eq $part "agent" | ternary "agent-metrics" "metrics" }}}
+      {{- if include "outrider.tls" $ }}
+      scheme: https
+      tlsConfig:
+        ca: {secret: {name: {{ $name }}, key: ca.pem}}
+        serverName: {{ eq $part "agent" | ternary "outrider-agent" (printf "%s.%s.svc" $name $.Release.Namespace) }}
+      {{- end }}
       # The labels that rules and dashboards expect; `job` of a series is the training job.
       honorLabels: true
       relabelings:

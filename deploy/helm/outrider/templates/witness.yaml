@@ -1,5 +1,6 @@
 {{- $name := include "outrider.name" . -}}
 {{- $etcd := eq .Values.ledger.backend "etcd" -}}
+{{- $scheme := include "outrider.tls" . | empty | ternary "http" "https" -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -18,7 +19,7 @@ spec:
       labels: {{- include "outrider.labels" . | nindent 8 }}
         app.kubernetes.io/component: witness
       annotations:
-        checksum/config: {{ toJson .Values | sha256sum }}
+        checksum/config: {{ include "outrider.checksum" . }}
     spec:
       serviceAccountName: {{ $name }}
       terminationGracePeriodSeconds: 30
@@ -70,10 +71,10 @@ spec:
             - {name: http, containerPort: 9481}
             - {name: heartbeats, containerPort: 9491, protocol: UDP}
           readinessProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: http, scheme: {{ $scheme | upper }}}
             periodSeconds: 5
           livenessProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: http, scheme: {{ $scheme | upper }}}
             initialDelaySeconds: 180
             periodSeconds: 20
             failureThreshold: 6
@@ -152,7 +153,7 @@ spec:
   selector: {{- include "outrider.selector" . | nindent 4 }}
     app.kubernetes.io/component: witness
   ports:
-    - {name: http, port: 80, targetPort: http}
+    - {name: http, port: 80, targetPort: http, appProtocol: {{ $scheme }}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -183,7 +184,7 @@ spec:
       labels: {{- include "outrider.labels" . | nindent 8 }}
         app.kubernetes.io/component: deliverer
       annotations:
-        checksum/config: {{ toJson .Values | sha256sum }}
+        checksum/config: {{ include "outrider.checksum" . }}
     spec:
       serviceAccountName: {{ $name }}
       securityContext:

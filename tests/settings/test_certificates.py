@@ -1,0 +1,116 @@
+"""The certificates of `config init`, and their renewal."""
+
+import os
+import ssl
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner, Result
+from tls_files import authority
+
+from outrider.base.system.tls import client_context, server_context
+from outrider.cli.operators.doctor import check_certificates
+from outrider.cli.settings.certificates import AGENT_NAME
+from outrider.cli.settings.command import config
+from outrider.config.site import read_config
+from outrider.config.witness import WitnessSection
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def init(witnesses: str = "head", out: str = "outrider.toml") -> Result:
+    words = f"init --for hosts --nodes localhost --gpus 0 --witnesses {witnesses} --out {out}"
+    return CliRunner().invoke(config, words)
+
+
+def renew() -> Result:
+    return CliRunner().invoke(config, "certificates --config outrider.toml")
+
+
+def presented(listener: ssl.SSLContext, trust: ssl.SSLContext, host: str) -> bytes | None:
+    """Return the certificate of a handshake in memory. Raises ssl.SSLError."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = trust.wrap_bio(to_client, to_server, server_hostname=host)
+    server = listener.wrap_bio(to_server, to_client, server_side=True)
+    for side in (client, server, client):
+        try:
+            side.do_handshake()
+        except ssl.SSLWantReadError:
+            continue
+    return client.getpeercert(binary_form=True)
+
+
+def listener_of(name: str) -> ssl.SSLContext:
+    return server_context(f"secrets/{name}.pem", f"secrets/{name}.pem")
+
+
+def secrets() -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in Path("secrets").iterdir()}
+
+
+def test_a_strict_client_accepts_each_witness_and_no_agent_in_its_place() -> None:
+    assert init("m1,m2.example,192.0.2.3").exit_code == 0
+    trust = ssl.create_default_context(cafile="secrets/ca.pem")
+    for member in read_config("outrider.toml").get(WitnessSection).members:
+        assert member.url.startswith("https://")
+        assert presented(listener_of("witness"), trust, member.address)
+    assert presented(listener_of("agent"), trust, AGENT_NAME)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        presented(listener_of("agent"), trust, "m1")
+    readable = {path.name for path in Path("secrets").iterdir() if path.stat().st_mode & 0o077}
+    assert readable <= {"ca.pem"}
+
+
+def test_witnesses_on_loopback_have_no_certificates() -> None:
+    assert init("127.0.0.1").exit_code == 0
+    assert "tls" not in Path("outrider.toml").read_text() and "ca.pem" not in secrets()
+
+
+def test_a_running_listener_and_its_clients_follow_a_renewal() -> None:
+    init()
+    file = Path("secrets/witness.pem")
+    owner = 65534 if os.geteuid() == 0 else os.geteuid()
+    os.chown(file, owner, -1)
+    file.chmod(0o640)
+    before = secrets()
+    listener, trust = listener_of("witness"), client_context("secrets/ca.pem")
+    first = presented(listener, trust, "head")
+    assert renew().exit_code == 0
+    assert presented(listener, trust, "head") not in (None, first)
+    changed = {name for name, content in secrets().items() if content != before[name]}
+    assert changed == {"witness.pem", "agent.pem"}
+    assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (owner, 0o640)
+
+
+def test_a_second_file_in_the_folder_replaces_no_certificate() -> None:
+    init()
+    before = secrets()
+    assert init(out="same.toml").exit_code == 0
+    assert "is for other machines" in str(init("other", "other.toml").exception)
+    assert secrets() == before and not Path("other.toml").exists()
+
+
+@pytest.mark.parametrize("own", ["ca.pem", "agent.pem"])
+def test_the_files_of_another_authority_are_never_replaced(tmp_path: Path, own: str) -> None:
+    init()
+    Path("secrets", own).write_bytes(Path(authority(tmp_path, "other")).read_bytes())
+    before = secrets()
+    assert own in str(renew().exception)
+    assert secrets() == before
+
+
+def test_a_site_without_tls_is_told_the_step() -> None:
+    init("127.0.0.1")
+    loopback = read_config("outrider.toml")
+    file = Path("outrider.toml")
+    file.write_text(file.read_text().replace('address = "127.0.0.1"', 'address = "192.0.2.1"'))
+
+    def fixes(site: object) -> list[str]:
+        return [result.fix for result in check_certificates(Mock(config=site))]
+
+    assert fixes(loopback) == []
+    assert fixes(read_config(file)) == ["turn on TLS (docs/how-to/tls.md)"]
