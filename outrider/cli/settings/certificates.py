@@ -11,6 +11,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from outrider.base.errors import InputError
 from outrider.base.system.atomic_files import replacing
@@ -137,9 +138,7 @@ def _issue(name: str, hosts: Iterable[str] = (), authority: _Issued | None = Non
     if not is_authority:
         builder = builder.add_extension(
             x509.SubjectAlternativeName(map(_general_name, hosts)), critical=False
-        ).add_extension(
-            x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.SERVER_AUTH]), critical=False
-        )
+        ).add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
     return builder.sign(signer, hashes.SHA256()), key
 
 
