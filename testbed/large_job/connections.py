@@ -5,6 +5,7 @@ and new connections.
 """
 
 import asyncio
+import contextlib
 import ssl
 import time
 from collections import Counter
@@ -22,6 +23,12 @@ from outrider.protocol.wire import Order, decode_orders
 
 #: All connections read into this: asyncio would allocate 256 kB for each read.
 _BUFFER: Final = memoryview(bytearray(1 << 16))
+
+
+@cache
+def _handshakes(_loop: asyncio.AbstractEventLoop) -> asyncio.Semaphore:
+    """Return the limit of handshakes: this one process would finish none of thousands in time."""
+    return asyncio.Semaphore(64)
 
 
 class Connection(asyncio.BufferedProtocol):
@@ -61,9 +68,11 @@ class Connection(asyncio.BufferedProtocol):
     async def _open(self, after_seconds: float) -> None:
         await asyncio.sleep(after_seconds)
         try:
-            await asyncio.get_running_loop().create_connection(
-                lambda: self, *self._target, local_addr=(self._source, 0), ssl=self._tls
-            )
+            loop = asyncio.get_running_loop()
+            async with _handshakes(loop) if self._tls else contextlib.nullcontext():
+                await loop.create_connection(
+                    lambda: self, *self._target, local_addr=(self._source, 0), ssl=self._tls
+                )
         except OSError as error:
             self.connection_lost(error)
 

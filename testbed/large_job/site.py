@@ -26,6 +26,7 @@ from detectors.ledger import make_ledger
 from detectors.ledger.etcd import EtcdLedger
 from detectors.ledger.protocol import StoredIncident
 from detectors.ledger.views import SiteStatus
+from detectors.witness.api.server import use_small_tls_buffers
 from drills.harness.etcd import EtcdCluster
 from drills.harness.ports import free_port
 from drills.harness.processes import (
@@ -116,6 +117,7 @@ class LargeSite:
         self._config = self._processes.config
         if tls:
             issue_certificates(self._config)
+            use_small_tls_buffers()
         self._context = multiprocessing.get_context("spawn")
         self._is_silent = self._context.RawArray("b", len(self._names))
         settings = PartnerSettings(

@@ -1,14 +1,21 @@
 """The certificates of `config init`, and their renewal."""
 
+import asyncio.sslproto
+import contextlib
 import os
+import socket
 import ssl
+import tracemalloc
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from aiohttp import web
 from click.testing import CliRunner, Result
 from tls_files import authority
 
+from detectors.witness.api.server import serve
+from drills.harness.ports import free_port
 from outrider.base.system.tls import client_context, server_context
 from outrider.cli.operators.doctor import check_certificates
 from outrider.cli.settings.certificates import AGENT_NAME
@@ -114,3 +121,25 @@ def test_a_site_without_tls_is_told_the_step() -> None:
 
     assert fixes(loopback) == []
     assert fixes(read_config(file)) == ["turn on TLS (docs/how-to/tls.md)"]
+
+
+async def test_a_connection_costs_a_listener_little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio.sslproto.SSLProtocol, "max_size", 256 << 10)  # as in a new process
+    await asyncio.to_thread(init)
+    port = free_port()
+    runner = await serve(web.Application(), "127.0.0.1", port, listener_of("witness"))
+    trust = client_context("secrets/ca.pem")
+
+    def bytes_of_each(count: int) -> float:
+        with contextlib.ExitStack() as opened:
+            tracemalloc.start()
+            opened.callback(tracemalloc.stop)
+            for _ in range(count):
+                plain = opened.enter_context(socket.create_connection(("127.0.0.1", port)))
+                opened.enter_context(trust.wrap_socket(plain, server_hostname="head"))
+            return tracemalloc.get_traced_memory()[0] / count
+
+    try:
+        assert await asyncio.to_thread(bytes_of_each, 20) < 100_000
+    finally:
+        await runner.cleanup()

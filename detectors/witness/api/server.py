@@ -11,6 +11,7 @@ requests can keep agents and operators out.
 """
 
 import asyncio
+import asyncio.sslproto
 import hmac
 import ipaddress
 import logging
@@ -71,6 +72,13 @@ HANDSHAKE_SECONDS: Final = 5.0
 BACKLOG: Final = 1_024
 #: Connections accepted in one turn of the event loop. A decision takes dozens of turns.
 ACCEPTS_PER_ITERATION: Final = 8
+#: Read buffer of each TLS connection. asyncio's 256 KiB would be 640 MB for 1,250 nodes.
+TLS_BUFFER_BYTES: Final = 8 << 10
+
+
+def use_small_tls_buffers() -> None:
+    """Set the read buffer of this process's TLS connections; asyncio has no argument for it."""
+    asyncio.sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES  # type: ignore[misc]
 
 
 class Connections:
@@ -232,6 +240,8 @@ class GuardedSite(web.BaseSite):
         assert make is not None
         server = make
         tls = self._ssl_context
+        if tls is not None:
+            use_small_tls_buffers()
 
         def guarded() -> asyncio.Protocol:
             return _Guarded(self._front(server) if self._front else server(), self._connections)
