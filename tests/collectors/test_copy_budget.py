@@ -5,12 +5,12 @@ import os
 
 import pytest
 
-from collectors.agent.base.copy_budget import MemoryUse, why_over_budget
 from collectors.agent.base.slots import ConnectedRank, NodeSlots
 from collectors.agent.copies.partner import PartnerSettings
 from collectors.agent.copies.partner_store import CopyStore
 from outrider.config.agent import AgentSection
 from outrider.protocol.area import area_bytes
+from outrider.snapshots.copy_budget import MemoryUse, why_over_budget
 
 
 def node_with(tmp_path, areas):

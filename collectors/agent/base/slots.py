@@ -20,13 +20,13 @@ from urllib.parse import quote
 
 import msgspec
 
-from collectors.agent.base.copy_budget import MemoryUse, unused_claims, use_of, why_over_budget
 from collectors.agent.base.removed_areas import RemovedAreas, open_rank_file
 from collectors.runtime.files import list_folder, replace_file
 from outrider.job_keys import job_key
 from outrider.protocol import area, cells, progress_page
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import JobOwner
+from outrider.snapshots.copy_budget import MemoryUse, unused_claims, use_of, why_over_budget
 from outrider.system.host_memory import free_bytes
 from outrider.system.linux import fix_size, has_fixed_size, memory_file
 

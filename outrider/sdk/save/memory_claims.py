@@ -1,9 +1,8 @@
-"""Share one node-wide memory budget for state copies among the ranks of a node.
+"""Record the memory that ranks without an agent take for copies, as input to `copy_budget`.
 
-A job's copies may have half of the memory that would be free without them. The ranks of a stalled
-job all ask at the same moment, before any has allocated a page. So each records its claim in a
-file of the node, under a lock that is held for that decision only. A claim counts for as long as
-its file is locked, and so ends with its process.
+The ranks of a stalled job all ask at the same moment, before any has allocated a page. So each
+records its claim in a file of the node, under a lock that is held for that decision only. A claim
+counts for as long as its file is locked, and so ends with its process.
 """
 
 import contextlib
@@ -18,6 +17,7 @@ from typing import Final
 
 from outrider.rank_environment import node_ranks_of
 from outrider.sdk.state.rank_states import check_own_folder, local_folder
+from outrider.snapshots.copy_budget import MemoryUse, why_over_budget
 from outrider.snapshots.errors import SnapshotError
 
 #: A rank that is frozen may hold the lock.
@@ -71,14 +71,9 @@ class MemoryClaim:
 
     def _check(self, more_bytes: int, pending_bytes: int, held_bytes: int) -> None:
         # Read after the claims: what is settled in them is no longer free.
-        free = self._free_bytes()
-        total = more_bytes + pending_bytes + held_bytes
-        if total > (free + held_bytes) / 2:
-            raise NoMemoryError(
-                f"with {more_bytes / 1e6:.0f} MB more, the copies on this node would take "
-                f"{total / 1e6:.0f} MB, over half of the memory that the training leaves free "
-                f"({(free + held_bytes) / 1e6:.0f} MB)"
-            )
+        use = MemoryUse(size_bytes=held_bytes + pending_bytes, pending_bytes=pending_bytes)
+        if why := why_over_budget(more_bytes, use, self._free_bytes()):
+            raise NoMemoryError(why)
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:

@@ -1,6 +1,7 @@
-"""The one budget of a node for all copies: those of its own ranks, and those of its partners'.
+"""Decide whether a node has memory for more copies of training state.
 
-A rank is admitted with a claim for the copies that its partner nodes will send. Until those have
+The agent asks for the copies that it keeps, and a rank for those that no agent keeps. The agent
+admits a rank with a claim for the copies that its partner nodes will send. Until those have
 arrived, the claim counts as used memory.
 """
 
@@ -43,7 +44,9 @@ def unused_claims(claims: Iterable[tuple[str, int]], partner_areas: Iterable[Pat
     return (+left).total()
 
 
-def why_over_budget(more_bytes: int, use: MemoryUse, free_bytes: float, budget_bytes: int) -> str:
+def why_over_budget(
+    more_bytes: int, use: MemoryUse, free_bytes: float, budget_bytes: int = 0
+) -> str:
     """Return why a node cannot admit more copies; empty: it can.
 
     Args:
@@ -59,4 +62,4 @@ def why_over_budget(more_bytes: int, use: MemoryUse, free_bytes: float, budget_b
         limit, name = available, "the free memory"
     if need <= limit:
         return ""
-    return f"no room: the node's copies need {need} bytes, over {name} ({limit:.0f})"
+    return f"no room: the node's copies need {need:,} bytes, over {name} ({limit:,.0f})"
