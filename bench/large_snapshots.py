@@ -29,7 +29,7 @@ from collectors.agent.copies.partner_copies import CopyReceiver
 from collectors.agent.copies.partner_sender import CopySender
 from outrider.protocol import area
 from outrider.protocol.copy_wire import receive_into
-from outrider.sdk.save import writer
+from outrider.snapshots import writer
 from outrider.snapshots.commit_watch import CommitWatch
 from outrider.snapshots.layout import entry_name, shard_name, step_name
 from outrider.snapshots.manifest import to_json

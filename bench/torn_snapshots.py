@@ -21,8 +21,7 @@ import traceback
 from pathlib import Path
 
 from outrider.protocol.area import CopyArea, Label
-from outrider.sdk.save import writer
-from outrider.snapshots import raise_fence
+from outrider.snapshots import raise_fence, writer
 from outrider.snapshots.publish import SnapshotSpec
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.shard import lay_out

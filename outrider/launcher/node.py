@@ -5,7 +5,6 @@ Ranks are children of the `supervisor`, so a launcher that hangs does not hold t
 
 import asyncio
 import contextlib
-import json
 import os
 import signal
 import sys
@@ -16,6 +15,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final, assert_never
 
+import msgspec
 from msgspec.structs import replace
 
 from outrider import timeout_order
@@ -63,6 +63,7 @@ from outrider.launcher.standby_pool import StandbyPool
 from outrider.launcher.start_observer import StartObserver
 from outrider.launcher.supervisor_link import SupervisorLink
 from outrider.launcher.threads import in_thread
+from outrider.protocol.lost_ranks import WRITER_COMMAND, LostRanks, WrittenSnapshot
 from outrider.protocol.start_times import Mark
 from outrider.snapshots.layout import job_folder
 from outrider.system.linux import free_ports
@@ -721,15 +722,15 @@ class Launcher:
             and self._memory.notes(local_rank).writing_ns < asked_ns
             for local_rank, rank in ranks.items()
         ):
-            arguments = {
-                "copies": [(ranks[local].rank, path) for local, path in paths.items() if path],
-                "root": str(root),
-                "job": self._options.plan.job,
-                "world": start.world,
-                "attempt": start.attempt,
-                "fence": start.fence,
-            }
-            if result := await _write_copies(arguments, self._link.clock):
+            lost = LostRanks(
+                copies=tuple((ranks[local].rank, path) for local, path in paths.items() if path),
+                root=str(root),
+                job=self._options.plan.job,
+                world=start.world,
+                fence=start.fence,
+                attempt=start.attempt,
+            )
+            if result := await _write_copies(lost, self._link.clock):
                 self._log(f"a rank has not saved its state: {result}")
 
 
@@ -761,27 +762,32 @@ async def _inspect(files: tuple[Path, Path]) -> list[str]:
     return found
 
 
-async def _write_copies(arguments: dict[str, object], clock: AwakeClock) -> str:
-    """Run `outrider.sdk.save.stopped_node` while it makes progress; return its result."""
-    words = [sys.executable, "-P", "-m", "outrider.sdk.save.stopped_node", json.dumps(arguments)]
+async def _write_copies(lost: LostRanks, clock: AwakeClock) -> str:
+    """Run `outrider.snapshots.lost_ranks` while it makes progress; return its result in words."""
     try:
         process = await asyncio.create_subprocess_exec(
-            *words,
-            stdin=asyncio.subprocess.DEVNULL,
+            *WRITER_COMMAND,
+            stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             start_new_session=True,  # schedulers repeat their SIGTERM
         )
     except OSError as error:
         return f"its copies cannot be written: {error}"
-    assert process.stdout is not None
-    result = ""
+    assert process.stdin is not None and process.stdout is not None
+    process.stdin.write(lost.encode())
+    process.stdin.close()
+    result = b""
     try:
         while line := await clock.wait_for(process.stdout.readline(), NO_PROGRESS_SECONDS):
-            result = line.decode(errors="replace").strip()
-        await process.wait()
+            result = line.strip()
+        if await process.wait():
+            return "no snapshot is complete with this node's copies yet"
     except TimeoutError:
         return "the writing of its copies makes no progress"
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
-    return result
+    if not result:
+        return ""
+    written = msgspec.json.decode(result, type=WrittenSnapshot)
+    return f"step {written.step} is saved from this node's copies"

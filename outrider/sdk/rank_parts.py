@@ -27,7 +27,6 @@ from outrider.sdk.side_thread import SideThread
 from outrider.sdk.state import run_identity
 from outrider.sdk.state.loop_state import LoopState
 from outrider.sdk.state.randomness import RandomGenerators, SeedSource
-from outrider.sdk.state.rank_states import RankStates
 from outrider.sdk.state.state_check import StateHolders
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.state.unsaved_state import UnsavedState
@@ -40,6 +39,7 @@ from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
 from outrider.snapshots.node_files import Batch, CommonSnapshot, NodeFiles, Replace, final_batch
+from outrider.snapshots.rank_states import RankStates
 from outrider.snapshots.writer_claim import WriterClaim
 
 #: `address:port` -> (rank, address of its node).
@@ -223,7 +223,12 @@ class RankParts:
         states = None
         if identity.root is not None:
             path = job_folder(identity.root, identity.job)
-            states = RankStates(path, identity.slot, runs_ahead=device.first is not None)
+            states = RankStates(
+                path,
+                identity.slot,
+                runs_ahead=device.first is not None,
+                warn=lambda text: warn_once("rank state", text),
+            )
         training = self.training = TrainingParts(
             state, identity, options, device=device, states=states, not_saved=not_saved
         )

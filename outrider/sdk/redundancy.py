@@ -14,12 +14,12 @@ from outrider.sdk.state import rank_description
 from outrider.sdk.state.frozen import thaw
 from outrider.sdk.state.loop_state import StepEndState
 from outrider.sdk.state.randomness import RandomGenerators
-from outrider.sdk.state.rank_states import proof_of
 from outrider.sdk.state.state_check import ReplicaCheck, next_record_step
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fixed_size import Description
 from outrider.snapshots.node_files import CommonSnapshot
+from outrider.snapshots.rank_states import proof_of
 from outrider.snapshots.replicas import RECORDS_KEPT, Holders, RankInfo, StateRecord
 
 

@@ -20,7 +20,6 @@ from outrider.sdk.interrupts import DeferredInterrupt
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.run_start import RunStart
 from outrider.sdk.save.step_copier import StepCopier
-from outrider.sdk.save.writer import WriteRequest
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state import run_identity
 from outrider.sdk.state.training_state import TrainingState
@@ -29,6 +28,7 @@ from outrider.sdk.watch.failures import describe_failure
 from outrider.snapshots.divergence import add_late_shard
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.publish import has_written
+from outrider.snapshots.writer import WriteRequest
 
 
 class Run:

@@ -19,7 +19,7 @@ FENCE_COPY: Final = "FENCE.copy"
 INVALID_MARKER: Final = "UNSOUND"
 #: Beside a MANIFEST, while the ranks upload the snapshot.
 ARCHIVING: Final = "ARCHIVING"
-#: Has a folder for each step, with the ranks' small states (`outrider.sdk.state.rank_states`).
+#: Has a folder for each step, with the ranks' small states (`outrider.snapshots.rank_states`).
 RANK_STATES: Final = "ranks"
 EXTENSION: Final = "safetensors"
 

@@ -17,7 +17,7 @@ class RandomSource(TypedDict):
     Attributes:
         mode: `reseed`: derived from seed, slot and step; `rank`: from the rank's own seeds and the
             step; `saved`: the generators' state is in the shard; `recorded`: there too, and that of
-            a rank without a shard is kept apart (`outrider.sdk.state.rank_states`).
+            a rank without a shard is kept apart (`outrider.snapshots.rank_states`).
         seed: only in mode `reseed`.
     """
 

@@ -8,9 +8,10 @@ import pytest
 from job_stage import WORLD
 from support.launchers import SECONDS, until
 
-from outrider.sdk.save.lost_rank import LostRank, write_lost_rank
+from outrider.protocol.lost_ranks import LostRanks, OrderedSnapshot
 from outrider.snapshots import raise_fence
 from outrider.snapshots.holders import read_holders
+from outrider.snapshots.lost_ranks import write_lost_ranks
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 
@@ -50,18 +51,15 @@ def test_a_split_model_continues_bit_for_bit_after_a_killed_rank(
     for slot in survivors:
         agent.command(slot, "publish", fence=7, incident="i", ranks=survivors)
     if copies_needed:  # what the agent does
-        lost = LostRank(
-            copy=str(agent.copy_path(victim)),
+        lost = LostRanks(
+            copies=((victim, str(agent.copy_path(victim))),),
             root=str(tmp_path / "snapshots"),
             job="j",
-            slot=victim,
             world=WORLD,
             fence=7,
-            incident="i",
-            ranks=tuple(survivors),
-            seconds=SECONDS,
+            order=OrderedSnapshot(incident="i", ranks=tuple(survivors), seconds=SECONDS),
         )
-        assert write_lost_rank(lost)
+        assert write_lost_ranks(lost)
     committed = until(lambda: agent.events_of("snapshot", state="committed", fence=7))
     saved = committed[0]["value"]
     assert last - 1 <= saved <= last

@@ -21,7 +21,7 @@ SCRIPT = """
     import outrider
     from outrider.protocol.launcher_notes import note_writing
     from outrider.sdk.save.step_copier import StepCopier
-    from outrider.sdk.save.writer import WriteProgress
+    from outrider.snapshots.writer import WriteProgress
     from outrider.sdk.settings import Limits, RunOptions
 
     StepCopier.wanted_interval = lambda self: 1

@@ -32,14 +32,14 @@ SCRIPT = """
     limits = Limits(stall_seconds=3600.0)
     if survivors == "write":  # to a storage that never finishes
         limits = Limits(stall_seconds=3600.0, grace_seconds=0.0)
-        outrider.sdk.save.writer.write_shard = lambda *_, **__: time.sleep(3600)
+        outrider.snapshots.writer.write_shard = lambda *_, **__: time.sleep(3600)
     if survivors == "handle":  # SIGTERM, while the storage makes progress for ever
         limits = Limits(stall_seconds=3600.0, grace_seconds=0.0)
         def write_slowly(spec, entry, data, advanced, node):
             while True:
                 advanced()
                 time.sleep(0.01)
-        outrider.sdk.save.writer.write_shard = write_slowly
+        outrider.snapshots.writer.write_shard = write_slowly
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     plan = RunOptions(always_copy=True, limits=limits)
     run = outrider.attach(model=model, optimizer=optimizer, plan=plan, seed=1)

@@ -18,15 +18,14 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.spec import AbstractBufferedFile
 
 from outrider.protocol.area import CopyArea, Label
-from outrider.sdk.save import writer
-from outrider.sdk.state.rank_states import RankStates, proof_of
-from outrider.snapshots import holders, node_files, publish, replicas, work_lease
+from outrider.snapshots import holders, node_files, publish, replicas, work_lease, writer
 from outrider.snapshots.archive import Archive
 from outrider.snapshots.commit_watch import CommitWatch
 from outrider.snapshots.errors import DifferentStateError, LeftOutError, SnapshotError
 from outrider.snapshots.manifest_index import write_index
 from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.publish import SnapshotSpec, write_skipped
+from outrider.snapshots.rank_states import RankStates, proof_of
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.shard import copy_pairs, lay_out, read_shard
 from outrider.snapshots.shard_digests import shard_digests, shard_matches

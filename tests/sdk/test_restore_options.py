@@ -13,9 +13,8 @@ from support.time_limits import LONG
 
 import outrider
 from outrider.cli.snapshots import snapshots
-from outrider.sdk.save import lost_rank
 from outrider.sdk.settings import RankIdentity
-from outrider.snapshots import raise_fence
+from outrider.snapshots import lost_ranks, raise_fence
 from outrider.snapshots.archive import Archive, ArchiveError
 
 pytestmark = pytest.mark.real
@@ -242,7 +241,7 @@ def test_files_follow_the_umask_and_hold_no_argument(tmp_path, umask):
         raise_fence(tmp_path / "snapshots", "job", 1)
         training(10)(record)
         os.umask(0o022)  # that of the agent, which writes the copy of a lost rank
-        lost_rank._adopt_umask(tmp_path / "snapshots/job")
+        lost_ranks._adopt_umask(tmp_path / "snapshots/job")
         record([os.umask(0)])
 
     options = {"OUTRIDER_FENCE": "1"}

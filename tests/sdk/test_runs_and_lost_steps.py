@@ -15,8 +15,9 @@ from sdk_fakes import until
 from support.forked_attempts import attempt, kill_after_copy, start
 
 import outrider
-from outrider.sdk.save import recorder, writer
+from outrider.sdk.save import recorder
 from outrider.sdk.state import frozen
+from outrider.snapshots import writer
 from outrider.snapshots.restore import newest_step
 from outrider.snapshots.run_record import RunRecord
 

@@ -10,14 +10,14 @@ from test_snapshot_sets import entry
 
 from outrider.cli.shell import main
 from outrider.protocol import area
-from outrider.sdk.save.lost_rank import LostRank, write_lost_rank
-from outrider.sdk.save.stopped_node import StoppedNode, write_copies
-from outrider.sdk.state.rank_states import RankStates, proof_of
+from outrider.protocol.lost_ranks import LostRanks, OrderedSnapshot
 from outrider.snapshots import raise_fence, removal, retention, rollback_order
 from outrider.snapshots.archive import Archive
 from outrider.snapshots.digest import digest
 from outrider.snapshots.layout import shard_name, step_folders
+from outrider.snapshots.lost_ranks import write_lost_ranks
 from outrider.snapshots.publish import SnapshotSpec, try_complete, write_shard
+from outrider.snapshots.rank_states import RankStates, proof_of
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.retention import prune
 from outrider.snapshots.rollback import NAME, read_rollbacks, record_rollback
@@ -125,10 +125,8 @@ def test_the_copy_of_a_dead_rank_is_written_to_its_own_timeline(tmp_path, writer
     copies.view(label)[:] = head
     copies.set_label(label)
     job = {"root": str(tmp_path), "job": "j", "world": 1, "fence": 0}
-    if writer == "agent":
-        write_lost_rank(LostRank(copy=str(path), slot=0, incident="", ranks=(), seconds=60, **job))
-    else:
-        write_copies(StoppedNode(copies=[(0, str(path))], attempt=2, **job))
+    given = {"order": OrderedSnapshot(seconds=60)} if writer == "agent" else {"attempt": 2}
+    write_lost_ranks(LostRanks(copies=((0, str(path)),), **job, **given))
     assert usable(tmp_path) == ["20.t1", "10"]
 
 

@@ -54,6 +54,7 @@ SDK_LIMITS = {
     "outrider.sdk.save.periodic": "_QUEUE_SECONDS",
     "outrider.sdk.settings": "Limits.patience_seconds Limits.publish_seconds Limits.stuck_seconds",
     "outrider.sdk.side_thread": "_CLOSE_SECONDS _LAST_EVENTS_SECONDS",
+    "outrider.snapshots.writer": "WriteRequest.stuck_seconds",
     "outrider.snapshots.writer_claim": "STORAGE_SECONDS",
 }
 NODE_LIMITS = SDK_LIMITS | {

@@ -2,7 +2,7 @@
 
 A rank whose state no other node has copies it after each step into memory that the agent owns. When
 a snapshot is ordered, the ranks that live write their own state, and for each that does not the
-agent starts `outrider.sdk.save.lost_rank`. It runs as the rank's user, so the agent itself never
+agent starts `outrider.snapshots.lost_ranks`. It runs as the rank's user, so the agent itself never
 writes to a path that a user chose, and storage that hangs stops only that process.
 
 That also holds for a rank that is lost after the order, as those of a quarantined node are: the
@@ -10,11 +10,9 @@ order to stop follows at once.
 """
 
 import contextlib
-import json
 import os
 import pwd
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -28,8 +26,8 @@ from collectors.agent.base.slots import ConnectedRank, Slot
 from collectors.agent.copies.partner import PartnerCopies
 from outrider.job_keys import job_key, may_be_same
 from outrider.protocol.area import EACH_STEP
+from outrider.protocol.lost_ranks import WRITER_COMMAND, LostRanks, OrderedSnapshot, WrittenSnapshot
 from outrider.protocol.wire import Order
-from outrider.sdk.save.lost_rank import LostRank
 from outrider.system.linux import memory_file, pidfd_open
 
 #: A rank whose side thread has not written to its progress page for this long cannot write its
@@ -41,13 +39,6 @@ OWN_NODE_SECONDS = 1.0
 DEADLINE_SECONDS = 60.0
 #: The result is one short line.
 RESULT_BYTES_MAX = 65536
-
-
-class WrittenSnapshot(msgspec.Struct, frozen=True):
-    """Output of `outrider.sdk.save.lost_rank`: the snapshot that is complete now."""
-
-    step: int
-    manifest: str
 
 
 class _ProcessUser(NamedTuple):
@@ -165,28 +156,28 @@ class LostRankWriter:
     def _start_process(
         self, rank: ConnectedRank, copy: int, after_seconds: float, order: Order
     ) -> None:
-        task = LostRank(
-            copy=copy,
+        task = LostRanks(
+            copies=((rank.slot, copy),),
             root=rank.snapshots,
             within=rank.shared_folders,
             job=rank.job,
-            slot=rank.slot,
             world=rank.world,
             fence=order.fence,
-            incident=order.incident or "",
-            ranks=order.ranks,
-            seconds=order.deadline_s or DEADLINE_SECONDS,
-            after_seconds=after_seconds,
+            order=OrderedSnapshot(
+                incident=order.incident or "",
+                ranks=order.ranks,
+                seconds=order.deadline_s or DEADLINE_SECONDS,
+                after_seconds=after_seconds,
+            ),
         )
-        command = [sys.executable, "-P", "-m", "outrider.sdk.save.lost_rank"]
         who = _process_user(rank)
         # An argument holds 128 KiB, about 20,000 ranks, and a full pipe would block the agent.
         with open(memory_file("outrider-lost-rank"), "w+b") as arguments:
-            arguments.write(json.dumps(msgspec.to_builtins(task)).encode())
+            arguments.write(task.encode())
             arguments.flush()
             arguments.seek(0)
             process = subprocess.Popen(
-                command,
+                WRITER_COMMAND,
                 stdin=arguments,
                 stdout=subprocess.PIPE,
                 pass_fds=[copy],

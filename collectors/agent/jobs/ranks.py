@@ -21,7 +21,7 @@ from collectors.agent.copies.copy_owner import CopyOwner
 from collectors.agent.copies.partner import PartnerCopies
 from collectors.agent.jobs.job_owners import RESTART_SECONDS, JobOwners
 from collectors.agent.jobs.local_socket import Connection
-from collectors.agent.jobs.lost_ranks import LostRankWriter, WrittenSnapshot
+from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
 from collectors.runtime.types import ChangeFilter, LocalRank
@@ -35,6 +35,7 @@ from outrider.protocol.local_socket.launcher import (
     RestartReport,
 )
 from outrider.protocol.local_socket.rank import RankAnswer, RankEvent, Rejection, RerunOrder, encode
+from outrider.protocol.lost_ranks import WrittenSnapshot
 from outrider.protocol.progress_page import can_name
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, SignalData, is_writing, reported_key

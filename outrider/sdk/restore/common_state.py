@@ -13,9 +13,9 @@ from outrider.sdk.restore.old_shards import OldShard, OldShards, named_tensors
 from outrider.sdk.state import loader_positions, rank_description
 from outrider.sdk.state.frozen import tensor_bytes, thaw
 from outrider.sdk.state.loop_state import StepEndState
-from outrider.sdk.state.rank_states import RankStates
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots import fixed_size
+from outrider.snapshots.rank_states import RankStates
 from outrider.snapshots.replicas import find_lost_objects
 
 #: Keys of a shard's tree that have no attached objects.

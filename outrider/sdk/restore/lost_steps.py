@@ -7,9 +7,9 @@ from outrider.sdk.restore.collectives import all_reduce_min_max
 from outrider.sdk.save.recorder import RECORD_SECONDS
 from outrider.sdk.save.snapshotter import NotifySnapshot
 from outrider.sdk.settings import RankIdentity
-from outrider.sdk.state.rank_states import RankStates
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import job_folder
+from outrider.snapshots.rank_states import RankStates
 from outrider.snapshots.run_record import RunRecord, read_record
 
 

@@ -11,11 +11,11 @@ from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.frozen import tensor_bytes, thaw
 from outrider.sdk.state.loop_state import MOMENTS, Moment, RestoredLoop, StepEndState, read_moments
 from outrider.sdk.state.randomness import RandomGenerators
-from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.fixed_size import name_of
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import ShardFacts
+from outrider.snapshots.rank_states import Parts, RankStates
 from outrider.snapshots.replicas import find_lost_objects
 from outrider.snapshots.shard import ShardContents
 

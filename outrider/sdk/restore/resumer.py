@@ -44,13 +44,13 @@ from outrider.sdk.state import run_identity
 from outrider.sdk.state.loader_positions import has_position
 from outrider.sdk.state.loop_state import LoopState, RestoredLoop
 from outrider.sdk.state.randomness import RandomGenerators
-from outrider.sdk.state.rank_states import Parts, RankStates, proof_of
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.watch.progress import Boundary
 from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
 from outrider.snapshots.fence import raise_fence
 from outrider.snapshots.layout import job_folder, next_loss_name, timeline_of
 from outrider.snapshots.manifest import RankFacts, ShardFacts
+from outrider.snapshots.rank_states import Parts, RankStates, proof_of
 from outrider.snapshots.rollback import Rollback, record_rollback
 from outrider.snapshots.run_record import RunRecord, read_record, write_record
 from outrider.snapshots.shard import ShardContents, StateDict, read_shard

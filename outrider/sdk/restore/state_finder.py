@@ -26,13 +26,13 @@ from outrider.sdk.restore.old_shards import old_slots, with_slot
 from outrider.sdk.restore.saved_state import SavedState, Source, agree_on_step
 from outrider.sdk.save.snapshotter import NotifySnapshot
 from outrider.sdk.settings import RankIdentity
-from outrider.sdk.state.rank_states import RankStates
 from outrider.snapshots.archive import Archive, ArchiveError
 from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.holders import LAST_HOLDERS, remove_holders
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
+from outrider.snapshots.rank_states import RankStates
 from outrider.snapshots.restore import SnapshotSet, check_fit, usable_sets, why_unfit
 from outrider.snapshots.rollback import Rollbacks
 from outrider.snapshots.shard_digests import shard_matches

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Final
 
 from outrider.rank_environment import node_ranks_of
-from outrider.sdk.state.rank_states import check_own_folder, local_folder
 from outrider.snapshots.copy_budget import MemoryUse, why_over_budget
 from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.rank_states import check_own_folder, local_folder
 
 #: A rank that is frozen may hold the lock.
 _LOCK_SECONDS: Final = 5.0

@@ -22,13 +22,13 @@ from outrider.protocol.area import EACH_STEP, Label
 from outrider.sdk.log import NO_SNAPSHOTS, info, warn_for_job, warn_once
 from outrider.sdk.save.copier import UnverifiedStepError
 from outrider.sdk.save.snapshotter import FINAL, RankContext
-from outrider.sdk.save.writer import WriteRequest
 from outrider.snapshots.divergence import needs_shard
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import next_loss_name
 from outrider.snapshots.node_files import Batch
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
 from outrider.snapshots.replicas import SnapshotSchedule
+from outrider.snapshots.writer import WriteRequest
 from outrider.system.threads import checked_thread
 
 _NEVER: Final = sys.maxsize

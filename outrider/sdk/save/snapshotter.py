@@ -19,7 +19,6 @@ from outrider.sdk.overhead import OverheadBudget
 from outrider.sdk.save.copier import Copier, StateChangingError, UnverifiedStepError
 from outrider.sdk.save.launcher_area import AreaOnDisk, claim_for
 from outrider.sdk.save.memory_claims import NoMemoryError
-from outrider.sdk.save.writer import WriteRequest
 from outrider.sdk.save.writer_threads import SnapshotWriter, WriteResult
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state.state_check import StateHolders
@@ -29,6 +28,7 @@ from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import step_of
 from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.publish import SnapshotSpec
+from outrider.snapshots.writer import WriteRequest
 
 #: How long a copy is tried while the optimizer changes the state.
 _COPY_SECONDS: Final = 1.0

@@ -17,7 +17,6 @@ from outrider.protocol.area import EACH_STEP, CopyArea
 from outrider.sdk.save.copier import Copier
 from outrider.sdk.save.launcher_area import AreaOnDisk, private_area
 from outrider.sdk.save.memory_claims import NoMemoryError
-from outrider.sdk.save.writer import WriteProgress, WriteRequest, check_finite, write
 from outrider.snapshots.errors import (
     DifferentStateError,
     LeftOutError,
@@ -28,6 +27,7 @@ from outrider.snapshots.errors import (
 )
 from outrider.snapshots.layout import step_of
 from outrider.snapshots.manifest import ShardEntry
+from outrider.snapshots.writer import WriteProgress, WriteRequest, check_finite, write
 from outrider.system.threads import checked_thread
 
 #: One periodic snapshot that hangs in storage, and an emergency snapshot beside it.

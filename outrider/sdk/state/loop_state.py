@@ -24,7 +24,6 @@ from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly, Passes
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
-from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.sdk.state.resume_conditions import open_conditions, shuffle_buffer
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE
 from outrider.sdk.state.sample_order import Order
@@ -32,6 +31,7 @@ from outrider.sdk.state.small_objects import SmallValues
 from outrider.sdk.state.training_state import TrainingState, detached
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.manifest import ShardFacts
+from outrider.snapshots.rank_states import Parts, RankStates
 
 #: A longer data position is in the shard only.
 _POSITION_BYTES_MAX: Final = 1 << 17
@@ -299,7 +299,7 @@ class LoopState:
         return StepEnd(position, epoch, end["small"], self._parts)
 
     def keep(self, proof: bytes) -> None:
-        """Let the end of the last step outlive this rank (`outrider.sdk.state.rank_states`)."""
+        """Let the end of the last step outlive this rank (`outrider.snapshots.rank_states`)."""
         self._proof = proof
         if self._states is not None and self._parts is not None:
             self._states.write(self._step, proof, "end", self._parts["end"])

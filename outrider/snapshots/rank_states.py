@@ -20,11 +20,10 @@ import struct
 import tempfile
 import time
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from outrider.sdk.log import warn_once
 from outrider.snapshots import files, node_files, replicas
 from outrider.snapshots.layout import rank_states_folder
 
@@ -87,9 +86,18 @@ class RankStates:
     Args:
         job_folder: `<root>/<job>`.
         runs_ahead: the host may be steps ahead of its device.
+        warn: called once if the node's memory cannot be written.
     """
 
-    def __init__(self, job_folder: Path, slot: int, *, runs_ahead: bool = False) -> None:
+    def __init__(
+        self,
+        job_folder: Path,
+        slot: int,
+        *,
+        runs_ahead: bool = False,
+        warn: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self._warn = warn
         self._steps_kept = _STEPS_KEPT if runs_ahead else _STEPS_KEPT_ON_CPU
         self._job_folder = job_folder
         self._slot = slot
@@ -127,10 +135,9 @@ class RankStates:
             memory[start] = _MAGIC[0]
         except OSError as error:
             self._is_off = True
-            warn_once(
-                "rank state",
+            self._warn(
                 f"{self._folder}: {error.strerror}: this rank's random state does not outlive it; "
-                "set OUTRIDER_LOCAL_DIR to a folder in the node's memory",
+                "set OUTRIDER_LOCAL_DIR to a folder in the node's memory"
             )
 
     def note_step(self, step: int) -> None:

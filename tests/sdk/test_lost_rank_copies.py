@@ -4,9 +4,10 @@ import pytest
 
 from outrider.protocol import area as areas
 from outrider.protocol.area import EACH_STEP, CopyArea, Label
-from outrider.sdk.save.stopped_node import StoppedNode, write_copies
+from outrider.protocol.lost_ranks import LostRanks
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.lost_ranks import write_lost_ranks
 from outrider.snapshots.shard import lay_out
 
 
@@ -19,13 +20,13 @@ def node_with_copy(folder, *, run=1, attempt=2, cause=EACH_STEP):
     area.view(label)[:] = head
     area.set_label(label)
     copies = [(0, str(path)), (1, str(folder / "gone"))]
-    return area, StoppedNode(copies=copies, root=str(folder), job="j", world=2, attempt=2, fence=0)
+    return area, LostRanks(copies=copies, root=str(folder), job="j", world=2, attempt=2, fence=0)
 
 
 @pytest.mark.parametrize("other", [{"run": 2}, {"attempt": 1}, {"cause": "stall"}])
 def test_copies_of_another_run_or_attempt_or_cause_are_left(tmp_path, other):
     _, node = node_with_copy(tmp_path, **other)
-    assert write_copies(node) is None
+    assert write_lost_ranks(node) is None
     assert not (tmp_path / "j").exists()
 
 
@@ -39,5 +40,5 @@ def test_a_copy_that_its_rank_overwrites_meanwhile_leaves_no_shard(tmp_path, mon
 
     monkeypatch.setattr(files, "write_new", write_while_the_rank_copies)
     with pytest.raises(SnapshotError, match="rank 0 has replaced its copy"):
-        write_copies(node)
+        write_lost_ranks(node)
     assert not [path for path in (tmp_path / "j").rglob("*") if path.is_file()]

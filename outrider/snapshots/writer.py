@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Final, cast
 
 from outrider.protocol.area import CopyArea, Label
-from outrider.sdk.settings import Limits
-from outrider.sdk.state.rank_states import RankStates
 from outrider.snapshots import node_files
 from outrider.snapshots.commit_watch import (
     GROWTH_SECONDS,
@@ -32,6 +30,7 @@ from outrider.snapshots.manifest import FOR_EXPORT, ShardEntry, to_json
 from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.node_poller import NodePoller, folder_topic
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, has_written, write_entry, write_shard
+from outrider.snapshots.rank_states import RankStates
 from outrider.snapshots.retention import prune
 from outrider.snapshots.shard import checksums, read_facts, read_header, readable_digest
 from outrider.snapshots.shard_digests import shard_digests
@@ -74,7 +73,7 @@ class WriteRequest:
     incident: str = ""
     deadline: float
     patience_seconds: float
-    stuck_seconds: float = Limits().stuck_seconds
+    stuck_seconds: float = 30.0
     keep: int
     number: int = 0
     has_replicas: bool = False
