@@ -83,14 +83,13 @@ AREAS = {
     ),
     "budgets": Area(
         (
-            "outrider.launcher.restart_budget",
-            "detectors.core.leader.crash_loops",
-            "outrider.recovery.progress",
+            "outrider.launcher.own_restarts:why_restart_is_useless",
+            "outrider.recovery.restart_budget",
             "outrider.snapshots.copy_intervals",
             "outrider.token_bucket",
         ),
         (
-            "launcher/test_restart_budget.py",
+            "launcher/test_own_restarts.py",
             "core/test_failure_count.py",
             "sdk/test_copy_intervals.py",
             "test_token_bucket.py",

@@ -12,7 +12,6 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from detectors.core.leader.council_state import NewestRestart, NodeCheck
-from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.scheduler_view import JobObject, ListedJob
 from outrider.catalogue import FAULTS
 from outrider.coverage import Coverage
@@ -33,6 +32,7 @@ from outrider.incidents import (
 from outrider.job_keys import by_key, job_key, may_be_same, name_of
 from outrider.node_conditions import NodeCondition, Removal, ServiceState, node_advice
 from outrider.protocol.wire import UNREADABLE
+from outrider.recovery.restart_budget import FailureCount
 from outrider.refusals import ActionRefusal, parse_refusal
 from outrider.restart_phases import RestartPhases
 from outrider.signals import JobOwner, Subject, valid_part

@@ -23,7 +23,7 @@ from drills.chaos.story import FAULTS, Kind, Violation
 from outrider.config.alerts import AlertsConfig
 from outrider.incidents import Turn
 from outrider.job_keys import job_key
-from outrider.launcher.coordinator import ORDER_OF_NODES_SECONDS
+from outrider.launcher.slot_placement import ORDER_OF_NODES_SECONDS
 from outrider.rank_environment import first_attempt_in
 
 TRAINS_AGAIN: Final = "trains again"

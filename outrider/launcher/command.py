@@ -382,7 +382,7 @@ def run(**given: Any) -> int:
         os.environ.pop(name, None)
     options = make_options(cast(Arguments, given), environment)
     if given["preflight"]:
-        from outrider.launcher.coordinator import NO_NODE
+        from outrider.launcher.job_plan import NO_NODE
         from outrider.launcher.preflight import run_preflight
 
         if (result := run_preflight(options, given["spares"], environment, _say)) is None:
@@ -399,8 +399,8 @@ def run(**given: Any) -> int:
 
 
 def _run(options: LaunchOptions) -> int:
-    from outrider.launcher.coordinator_link import LauncherError
     from outrider.launcher.node import Launcher
+    from outrider.launcher.transport import LauncherError
 
     async def serve() -> int:
         return await Launcher(options, _say).run()
@@ -418,7 +418,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> LaunchOptions
         InputError: an option is invalid.
     """
     from outrider.launcher import launch_plan as parts
-    from outrider.launcher.coordinator import JobPlan
+    from outrider.launcher.job_plan import JobPlan
     from outrider.snapshots.layout import job_folder, why_not_a_folder
 
     if why := why_not_a_folder(environment.get("OUTRIDER_SNAPSHOTS", "")):

@@ -6,23 +6,29 @@ I/O. Times are monotonic seconds of the launcher in which the coordinator runs.
 A rank that fails ends the attempt of all ranks, because the others only wait for it. Where the site
 restarts jobs, its controller decides and the coordinator carries out its order; the survivors save
 their last step until that arrives. If no order comes, the coordinator decides with the same
-placement function and failure record (`outrider.recovery`), and with the contents of the last
-order.
+placement function, failure record and budget (`outrider.recovery`), and with the contents of the
+last order.
 
 The waits for an order and for ranks to end last longer while a rank is writing a snapshot.
+
+This module has the phases of an attempt. It asks `membership` who takes part, `own_restarts` and
+`checkpoint_guard` whether to restart, and `slot_placement` where.
 """
 
 import dataclasses
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 from itertools import accumulate
 from typing import Final, assert_never
 
 from msgspec.structs import replace
 
-from outrider.launcher.checkpoint_use import CheckpointEvidence
-from outrider.launcher.deputies import DEPUTIES, choose_deputies, layout_parts, start_parts
+from outrider.launcher import coordinator_text
+from outrider.launcher.checkpoint_guard import restart_refusal, restart_warning
+from outrider.launcher.deputies import DEPUTIES, start_parts
+from outrider.launcher.job_plan import NO_NODE, JobPlan
+from outrider.launcher.membership import Membership
 from outrider.launcher.messages import (
     Checkpoints,
     Claim,
@@ -31,7 +37,6 @@ from outrider.launcher.messages import (
     Finish,
     FromLauncher,
     Join,
-    LauncherMember,
     Layout,
     Leaving,
     Ping,
@@ -42,25 +47,14 @@ from outrider.launcher.messages import (
     Stop,
     ToLauncher,
 )
-from outrider.launcher.restart_budget import (
-    Failure,
-    has_progressed,
-    may_other_nodes_help,
-    why_restart_is_useless,
-)
+from outrider.launcher.own_restarts import Failure, OwnRestarts
 from outrider.launcher.restart_times import DowntimeClock
+from outrider.launcher.slot_placement import SlotPlacement
 from outrider.protocol.wire import Placement
 from outrider.rank_environment import first_attempt_in, start_of_attempt
-from outrider.recovery.failure_record import FailureRecord, NodeFailure
-from outrider.recovery.placement import place
+from outrider.recovery.failure_record import FailureRecord
 from outrider.snapshots.fixed_size import FixedSize
 
-#: A launcher whose connection broke may open it again within this time, seconds.
-RECONNECT_SECONDS: Final = 1.0
-#: A launcher that sends nothing for this long is silent: a failure elsewhere is then blamed on its
-#: node. Silence alone ends nothing before `SILENCE_LIMIT_SECONDS`.
-SILENT_SECONDS: Final = 5.0
-SILENCE_LIMIT_SECONDS: Final = 60.0
 #: Time for the other ranks' failures to arrive, so that a lost node is known as such, seconds.
 SETTLE_SECONDS: Final = 0.1
 #: A job that lacks a node for this long asks for one. Launchers may be connecting again, leaving
@@ -74,18 +68,12 @@ KILL_SECONDS: Final = 10.0
 WRITING_SECONDS_MAX: Final = 1800.0
 #: How long the site's restart is waited for after it has drained a node of the job, seconds.
 REPLACEMENT_SECONDS: Final = 120.0
-#: How long nodes with a lower rank in the allocation are waited for, seconds.
-ORDER_OF_NODES_SECONDS: Final = 10.0
-#: After a takeover: time for the other launchers to connect, seconds.
-TAKEOVER_SECONDS: Final = 5.0
 #: Least time between two layouts while nothing else happens, seconds.
 LAYOUT_SECONDS: Final = 1.0
 #: How often it is logged that nodes are missing, seconds.
 REPORT_SECONDS: Final = 30.0
 #: Up to this number of launchers, each message is followed by a look at the whole job.
 SMALL_JOB: Final = 64
-#: Exit status where no node is left for a slot (EX_TEMPFAIL of sysexits.h: try again).
-NO_NODE: Final = 75
 
 
 class Phase(StrEnum):
@@ -99,77 +87,20 @@ class Phase(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobPlan:
-    """Options of the job, the same for all launchers.
+class _Stopping:
+    """How the ranks of an attempt are being ended.
 
     Attributes:
-        nodes_min, nodes_max: number of nodes that train; more join as spares.
-        max_restarts: restarts in a row without progress, after which the launchers make none.
-        guards_checkpoints: make no such restart that could overwrite the script's checkpoint.
-        guards_orders: refuse the site's order for such a restart, too.
-        launch: submission of the job. The coordinator's counts.
-        first_attempt: number of the first attempt.
-        master_port: port of the first attempt's store; None: a free one.
-        grace_seconds: time between SIGTERM and SIGKILL, in which the SDK saves the last step.
-        order_seconds: how long the site's order is waited for after a failure.
-        node_seconds: how long the nodes of the first attempt are waited for.
-        wait_seconds: how long a job that has run waits for a node, unless its site sets that.
-        join_seconds: how long more nodes than `nodes_min` are waited for.
-        has_snapshots: the job has a folder for snapshots, which may fix its size.
+        deadline_t: when nodes that still have ranks are no longer waited for.
+        is_graceful: the ranks have time to save.
+        is_ordered: the site has ordered it.
+        cause: the failure that has led to it, if any.
     """
 
-    job: str
-    nodes_min: int = 1
-    nodes_max: int = 1
-    max_restarts: int = 3
-    guards_checkpoints: bool = False
-    guards_orders: bool = False
-    launch: str = ""
-    first_attempt: int = 1
-    master_port: int | None = None
-    grace_seconds: float = 30.0
-    order_seconds: float = 10.0
-    node_seconds: float = 600.0
-    wait_seconds: float = 3600.0
-    join_seconds: float = 30.0
-    has_snapshots: bool = False
-
-
-@dataclass(slots=True)
-class JoinedLauncher:
-    """One launcher.
-
-    Attributes:
-        join: its newest introduction.
-        number: in the order in which they joined.
-        heard_t: when its last message arrived.
-        lost_t: when its connection broke; None: it is connected.
-        running: the attempt whose ranks it has; 0: none.
-        finished: its ranks that ended with status 0.
-        leaving: it was asked to end.
-        is_out_of_service: the site has taken its node out of service.
-        cannot_start: ranks have failed to start on its node, which the site has found broken.
-        released_fence: an order with a lower fence no longer keeps the job off its node.
-        may_live: it has not connected since a takeover that only silence led to.
-        part: the part of the layout that it has; None: it has the whole one, or none.
-    """
-
-    join: Join
-    number: int
-    heard_t: float
-    lost_t: float | None = None
-    running: int = 0
-    finished: set[int] = field(default_factory=set)
-    leaving: bool = False
-    is_out_of_service: bool = False
-    cannot_start: bool = False
-    released_fence: int = 0
-    may_live: bool = False
-    part: Layout | None = None
-
-    def is_silent(self, now: float) -> bool:
-        """Return whether it has sent no message for some time."""
-        return self.lost_t is not None or now - self.heard_t > SILENT_SECONDS
+    deadline_t: float = 0.0
+    is_graceful: bool = False
+    is_ordered: bool = True
+    cause: Failure | None = None
 
 
 class Coordinator:
@@ -182,6 +113,7 @@ class Coordinator:
     Attributes:
         log: lines for the operator; the driver prints and clears them.
         exit_code: set when the job is over.
+        nodes: every launcher that has joined, by the name of its node.
     """
 
     def __init__(self, plan: JobPlan, node: str, now: float) -> None:
@@ -189,39 +121,35 @@ class Coordinator:
         self.phase = Phase.WAITING
         self.log: list[str] = []
         self.exit_code: int | None = None
-        self.nodes: dict[str, JoinedLauncher] = {}
         self.layout = Layout(coordinator=node, launch=plan.launch)
-        self._since = now  # when the phase began
-        self._reported_t = now
-        self._stop_by = 0.0
-        self._stop_is_graceful = False
-        self._stop_is_own = False  # not ordered by the site
-        self._stop_cause: Failure | None = None
+        self._members = Membership(plan.job)
+        self.nodes = self._members.nodes
+        self._placement = SlotPlacement(plan, self._members, self.log.append)
+        self._restarts = OwnRestarts(plan, self._members, self._placement, self.log.append)
+        self._downtime = DowntimeClock()
+        self._phase_start_t = now
+        self._wait_logged_t = now
+        self._stopping = _Stopping()
         self._writing_t = -math.inf  # when a launcher last reported a rank that writes
         self._held_t = -math.inf  # when one last reported that the site waits with the restart
         #: Nodes with ranks of the running attempt that the site has drained or quarantined.
-        self._drained: set[str] = set()
+        self._drained_nodes: set[str] = set()
         #: Nodes whose killed ranks are no longer waited for. Once those end, they can run others.
-        self._stuck: set[str] = set()
+        self._stuck_nodes: set[str] = set()
         self._failure: Failure | None = None
-        #: The failure before, if the launchers decided on its restart.
-        self._failure_before: Failure | None = None
         #: The last attempt that has used standbys or received caches on any node.
         self._fast_attempt = 0
-        #: The last attempt that failed or hung in its start, and the module that did not fit then.
-        self._failed_start = -1
-        self._unfit = ""
-        self._record = FailureRecord()
-        self._downtime = DowntimeClock()
+        #: The last attempt that failed or hung in its start.
+        self._failed_start_attempt = -1
+        #: The module of a standby that a rank could not use in that start.
+        self._unfit_module = ""
         self._wait_seconds = plan.wait_seconds
-        self._fixed_size: FixedSize | None = None
         self._knows_size = False  # since the phase began
-        self._took_over = False
-        self._unfinished = 0  # ranks of the running attempt
+        self._unfinished_ranks = 0
         #: Node that has a slot -> its first rank.
         self._first_ranks: dict[str, int] = {}
         self._members_changed = False
-        self._layout_t = now
+        self._layout_checked_t = now
         self._outgoing: list[tuple[str, ToLauncher]] = []
 
     @classmethod
@@ -234,33 +162,11 @@ class Coordinator:
             plan = dataclasses.replace(plan, first_attempt=first_attempt)
         self = cls(plan, node, now)
         self.layout = replace(layout, coordinator=node)
-        self._took_over = True
         self._index_slots()
-        counts = dict(zip(layout.slots, layout.ranks, strict=True))
-        for number, member in enumerate(layout.members):
-            join = Join(
-                job=plan.job,
-                node=member.node,
-                address=member.address,
-                port=member.port,
-                ranks=counts.get(member.node, 0),
-                master_port=0,
-            )
-            lost_t = now + TAKEOVER_SECONDS - RECONNECT_SECONDS
-            if member.node == layout.coordinator:
-                lost_t = now
-            self.nodes[member.node] = JoinedLauncher(
-                join, number, now, lost_t=lost_t, may_live=after_silence
-            )
-            if layout.running and member.node in counts:
-                self.nodes[member.node].running = layout.attempt
-        for name in set(layout.slots) - set(self.nodes):  # gone before the last layout
-            ranks = counts[name]
-            join = Join(job=plan.job, node=name, address="", port=0, ranks=ranks, master_port=0)
-            self.nodes[name] = JoinedLauncher(join, len(self.nodes), now, lost_t=now)
+        self._members.take_over(layout, now, after_silence=after_silence)
         if layout.running:
             self.phase = Phase.RUNNING
-            self._unfinished = sum(layout.ranks)
+            self._unfinished_ranks = sum(layout.ranks)
             for name in layout.leaving:
                 self._on_leaving(name, "its scheduler has ended it", now)
         return self
@@ -287,9 +193,11 @@ class Coordinator:
                 if node == self.layout.coordinator:  # its successor needs the reason why it is gone
                     self._publish_layout(now)
             case Ping():
-                if message.writing and self.nodes[node].running == self.layout.attempt:
+                if message.writing and self.nodes[node].running_attempt == self.layout.attempt:
                     self._on_writing(node, now)
                 self._fast_attempt = max(self._fast_attempt, message.fast_attempt)
+                if message.steps is not None:
+                    self._restarts.on_steps(message.steps)
                 if message.held:
                     self._held_t = now
                 self._on_service(node, taken_out=message.taken_out)
@@ -318,18 +226,20 @@ class Coordinator:
     def advance(self, now: float) -> list[tuple[str, ToLauncher]]:
         """Do what is due at this time and return the messages to send."""
         if self.phase is Phase.RUNNING:
-            self._check_nodes(now)
-            self._name_bad_nodes(now)
+            if loss := self._members.first_loss(self.layout, now):
+                self._fail(loss, 1, now)
+            if self._failure is None:
+                self._placement.name_bad_nodes(now - self._phase_start_t)
             if self._failure is not None and now >= self._decide_t(self._failure):
                 self._decide(self._failure, now)
         if self.phase is Phase.STOPPING:
             self._check_stopped(now)
         if self.phase is Phase.WAITING:
             self._choose_nodes(now)
-        if now - self._layout_t >= LAYOUT_SECONDS:
-            self._layout_t = now
+        if now - self._layout_checked_t >= LAYOUT_SECONDS:
+            self._layout_checked_t = now
             changed = self._members_changed or self._spares(now) != self.layout.spares
-            if changed and not self._awaits_launchers(now):
+            if changed and not self._members.awaits_launchers(self.layout, now):
                 self._publish_layout(now)
         return self._take_messages()
 
@@ -342,36 +252,26 @@ class Coordinator:
 
     def set_fixed_size(self, size: FixedSize | None, now: float) -> list[tuple[str, ToLauncher]]:
         """Note how many ranks the job's saved state needs; None: any number will do."""
-        if size is not None and size != self._fixed_size:
+        if size is not None and size != self._placement.fixed_size:
             self.log.append(f"the job's state needs {size.world} ranks, because {size.reason}")
-        self._fixed_size = size
+        self._placement.fixed_size = size
         self._knows_size = True
         return self.advance(now)
 
     def has_majority(self, now: float) -> bool:
         """Return whether at least half as many launchers respond as the job has nodes."""
-        return 2 * self._count_responsive(now) >= len(self.layout.slots)
+        return 2 * len(self._members.responsive(now)) >= len(self.layout.slots)
 
     def claim(self, address: str, port: int, now: float) -> Claim:
         """Return what another coordinator of the same job compares itself with."""
         layout = self.layout
         strength = (
             layout.attempt,
-            self._count_responsive(now),
-            self._took_over,
+            len(self._members.responsive(now)),
+            self._members.took_over,
             layout.coordinator,
         )
         return Claim(launch=layout.launch, address=address, port=port, strength=strength)
-
-    def _count_responsive(self, now: float) -> int:
-        return sum(not node.is_silent(now) for node in self.nodes.values())
-
-    def _awaits_launchers(self, now: float) -> bool:
-        """Return whether launchers still have time to connect after a takeover."""
-        return self._took_over and any(
-            node.lost_t is not None and node.lost_t > now and name not in self.layout.without
-            for name, node in self.nodes.items()
-        )
 
     def _take_messages(self) -> list[tuple[str, ToLauncher]]:
         out = self._outgoing
@@ -399,19 +299,21 @@ class Coordinator:
             discarded_attempt=layout.discarded_attempt,
             downtime=self._downtime.until(now),
             is_cold=self._has_fast_start_failed,
-            unfit=self._unfit,
+            unfit=self._unfit_module,
         )
-        self._failed_start = -1
+        self._failed_start_attempt = -1
         self._downtime = DowntimeClock()
-        deputies = set(self._members()[:DEPUTIES])
+        deputies = {
+            member.node for member in self._members.in_takeover_order(self.layout)[:DEPUTIES]
+        }
         for name, part in zip(layout.slots, start_parts(start), strict=True):
             node = self.nodes[name]
-            node.running = layout.attempt
-            node.finished.clear()
+            node.running_attempt = layout.attempt
+            node.finished_ranks.clear()
             self._outgoing.append((name, start if name in deputies else part))
-        self._unfinished = sum(layout.ranks)
+        self._unfinished_ranks = sum(layout.ranks)
         self._writing_t = -math.inf
-        self._drained.clear()
+        self._drained_nodes.clear()
         self._enter(Phase.RUNNING, now)
         self._publish_layout(now)
         return self.advance(now)
@@ -424,30 +326,13 @@ class Coordinator:
     # --- launchers ---
 
     def _on_join(self, join: Join, now: float) -> None:
-        known = self.nodes.get(join.node)
-        same = known is not None and (known.join.address, known.join.port) == (
-            join.address,
-            join.port,
-        )
-        if join.job != self.plan.job:
-            reason = f"this is job {self.plan.job!r}, not {join.job!r}"
-        elif known is not None and not same and not known.is_silent(now):
-            reason = f"a launcher of node {join.node!r} takes part already: name it with --node"
-        else:
-            reason = ""
-        if reason:
+        if reason := self._members.admit(join, now):
             self._outgoing.append((join.node, Refused(reason=reason)))
             return
-        number = known.number if known is not None else len(self.nodes)
-        node = JoinedLauncher(join, number, now, running=join.attempt)
-        if known is not None and known.join.port == join.port:
-            node.finished = known.finished
-            node.is_out_of_service = known.is_out_of_service and not join.is_new
         if join.wait_seconds is not None:
             self._wait_seconds = join.wait_seconds
         if join.node_failure_seconds is not None:
-            self._record.window_seconds = join.node_failure_seconds
-        self.nodes[join.node] = node
+            self._placement.record.window_seconds = join.node_failure_seconds
         if self.phase is Phase.FINISHED:
             self._outgoing.append((join.node, Finish(code=self.exit_code or 0)))
             return
@@ -459,7 +344,7 @@ class Coordinator:
         if join.attempt and (join.attempt != layout.attempt or self.phase is not Phase.RUNNING):
             # After a takeover, launchers connect while the others' ranks save. Theirs may too.
             is_stopping = self.phase is Phase.STOPPING and join.attempt == layout.attempt
-            seconds = self.plan.grace_seconds if is_stopping and self._stop_is_graceful else 0.0
+            seconds = self.plan.grace_seconds if is_stopping and self._stopping.is_graceful else 0.0
             stop = Stop(attempt=join.attempt, grace_seconds=seconds, reason="its attempt is over")
             self._outgoing.append((join.node, stop))
         elif self.phase is Phase.RUNNING and join.node in self._first_ranks and not join.attempt:
@@ -471,34 +356,33 @@ class Coordinator:
         if self.phase is not Phase.RUNNING or exit_.attempt != self.layout.attempt:
             return
         if exit_.code == 0:
-            self._unfinished -= exit_.local_rank not in node.finished
-            node.finished.add(exit_.local_rank)
-            if not self._unfinished:
+            self._unfinished_ranks -= exit_.local_rank not in node.finished_ranks
+            node.finished_ranks.add(exit_.local_rank)
+            if not self._unfinished_ranks:
                 self._finish(0, "", now)
             return
         rank = self._first_ranks[name] + exit_.local_rank
-        how = f"signal {-exit_.code}" if exit_.code < 0 else f"status {exit_.code}"
-        text = f"rank {rank} on {name} ended with {how}"
+        text = coordinator_text.rank_exit(rank, name, exit_.code)
         code = 128 - exit_.code if exit_.code < 0 else exit_.code
         if self._failure is None and (exit_.is_starting or exit_.unfit):
-            self._failed_start = exit_.attempt
-            self._unfit = exit_.unfit
+            self._failed_start_attempt = exit_.attempt
+            self._unfit_module = exit_.unfit
         self._fail(text, code, now, rank=rank, node=name, trained=exit_.trained, error=exit_.error)
 
     def _on_ended(self, name: str, message: Ended, now: float) -> None:
         node = self.nodes[name]
         if message.idle_seconds is not None and message.attempt == self.layout.attempt:
             self._downtime.on_last_step(now - message.idle_seconds)
-        if message.is_starting and self._stop_cause is None and self.phase is Phase.STOPPING:
-            self._failed_start = message.attempt
-        if message.attempt >= node.running:
-            node.running = 0
-            self._stuck.discard(name)
+        if message.is_starting and self._stopping.cause is None and self.phase is Phase.STOPPING:
+            self._failed_start_attempt = message.attempt
+        if message.attempt >= node.running_attempt:
+            node.running_attempt = 0
+            self._stuck_nodes.discard(name)
         # The port of the attempt before may still be in use.
         node.join = replace(node.join, master_port=message.master_port)
 
     def _on_leaving(self, name: str, reason: str, now: float) -> None:
-        self.nodes[name].leaving = True
+        self.nodes[name].is_leaving = True
         if self.phase is Phase.RUNNING and name in self._first_ranks:
             if name == self.layout.coordinator:
                 self.layout = replace(self.layout, leaving=(name,))
@@ -517,14 +401,14 @@ class Coordinator:
 
     def _on_service(self, name: str, *, taken_out: bool) -> None:
         self.nodes[name].is_out_of_service = taken_out
-        if taken_out and self._failure_before is not None and self._failure_before.node == name:
-            self._failure_before = None  # it was the node's, and so says nothing of the program
+        if taken_out:
+            self._restarts.on_node_removed(name)
         if not taken_out:
-            self._drained.discard(name)
+            self._drained_nodes.discard(name)
         elif self.phase is Phase.RUNNING and name in self._first_ranks:
-            if not self._drained:
+            if not self._drained_nodes:
                 self.log.append(f"the site has quarantined {name}: waiting for its replacement")
-            self._drained.add(name)
+            self._drained_nodes.add(name)
 
     def _on_released(self, name: str, fence: int) -> None:
         """Note a node's release, which can overtake an order that has waited for its snapshot."""
@@ -561,35 +445,18 @@ class Coordinator:
             restarts=placement.failures,
         )
         if order.placement is not None:  # the site's record is the better one
-            self._record = FailureRecord(window_seconds=self._record.window_seconds)
+            window_seconds = self._placement.record.window_seconds
+            self._placement.record = FailureRecord(window_seconds=window_seconds)
         self._held_t = -math.inf
         if order.discard_copies:
             self.layout = replace(self.layout, discarded_attempt=layout.attempt)
         self.log.append(f"restart ordered by the site: {order.reason or 'no reason given'}")
         if self.phase in (Phase.RUNNING, Phase.PREPARING):
-            self._stop_is_own = False
-            self._failure_before = None
+            self._restarts.forget_failures()
             # The snapshot before an order is of the attempt that it names: a newer one has none.
             must_save = placement.graceful or (is_old and not order.discard_copies)
-            self._stop(self.plan.grace_seconds if must_save else 0.0, order.reason, now)
-
-    def _check_nodes(self, now: float) -> None:
-        """Notice nodes of the running attempt that are gone."""
-        for name in self.layout.slots:
-            node = self.nodes[name]
-            if len(node.finished) >= node.join.ranks > 0:
-                continue
-            is_closed = node.lost_t is not None and now - node.lost_t >= RECONNECT_SECONDS
-            if is_closed and not node.may_live:
-                self._fail(f"the launcher of {name} is gone", 1, now)
-            elif now - node.heard_t > SILENCE_LIMIT_SECONDS:
-                self._fail(f"{name} was not heard for {SILENCE_LIMIT_SECONDS:g} s", 1, now)
-
-    def _name_bad_nodes(self, now: float) -> None:
-        if self._failure is None and (moved := self._record.stayed_behind(now - self._since)):
-            self.log.append(
-                f"the job has run without a failure since its ranks left {', '.join(moved.left)}: "
-                "have that node checked"
+            self._stop(
+                self.plan.grace_seconds if must_save else 0.0, order.reason, now, is_ordered=True
             )
 
     # --- decisions ---
@@ -618,13 +485,13 @@ class Coordinator:
             other.join.site_acts for other in self.nodes.values() if not other.is_silent(now)
         )
         wait = self.plan.order_seconds if site_acts else SETTLE_SECONDS
-        if site_acts and is_planned and not self._drained:
+        if site_acts and is_planned and not self._drained_nodes:
             site_acts = False
             wait = LEAVING_SECONDS
         self._failure = Failure(
             t=now,
             decide_t=now + wait,
-            ran_seconds=now - self._since,
+            ran_seconds=now - self._phase_start_t,
             text=text,
             code=code,
             rank=rank,
@@ -641,7 +508,7 @@ class Coordinator:
         """Return when to act on a failure. The site orders after the survivors have written."""
         if not failure.awaits_order:
             return failure.decide_t
-        seconds = REPLACEMENT_SECONDS if self._drained else self.plan.order_seconds
+        seconds = REPLACEMENT_SECONDS if self._drained_nodes else self.plan.order_seconds
         deadline = self._after_writing(failure.t + seconds, seconds)
         return max(deadline, self._held_t + self.plan.order_seconds)
 
@@ -651,130 +518,61 @@ class Coordinator:
 
     def _decide(self, failure: Failure, now: float) -> None:
         """Restart after a failure for which no order came, or give up."""
-        if all(self.nodes[name].leaving for name in self.layout.slots):
+        if all(self.nodes[name].is_leaving for name in self.layout.slots):
             # A replacement that exited with an earlier failure's code would fail its Job for good.
             self._finish(143 if self._spares(now) else failure.code, "all nodes leave", now)
             return
         if failure.is_planned:  # a drain or a pre-emption is no failure of the job
             self.log.append(f"{failure.text}; restarting all ranks")
         elif self._has_fast_start_failed:
-            self.log.append(
-                f"{failure.text} in a start from standbys or received caches; restarting all ranks "
-                "cold, which does not count as a restart"
-            )
-        elif refusal := self._spend_restart(failure, now):
-            self._finish(failure.code, f"{failure.text}{refusal}", now)
-            return
-        self._stop_is_own = True
-        self._stop(self.plan.grace_seconds, failure.text, now)
+            self.log.append(coordinator_text.cold_restart(failure.text))
+        else:
+            verdict = self._restarts.decide(failure, self.layout, now)
+            if verdict.refusal:
+                self._finish(failure.code, verdict.refusal, now)
+                return
+            self.layout = replace(self.layout, restarts=verdict.restarts)
+        self._stop(self.plan.grace_seconds, failure.text, now, is_ordered=False)
 
     @property
     def _has_fast_start_failed(self) -> bool:
-        return self._failed_start == self._fast_attempt
-
-    def _spend_restart(self, failure: Failure, now: float) -> str:
-        """Count a restart after a failure, or return why there is none."""
-        before = self._failure_before
-        self._failure_before = failure
-        restarts = 0 if has_progressed(failure, before) else self.layout.restarts
-        if may_other_nodes_help(failure, before) and self._will_leave_suspect(failure, now):
-            self._failure_before = None
-        elif not failure.trained and self._gives_up_broken_node(failure):
-            return ""
-        elif why := why_restart_is_useless(failure, before):
-            return "" if self._gives_up_broken_node(failure) else f", {why}"
-        if restarts >= self.plan.max_restarts:
-            return f"; {self._used_up(restarts)}"
-        if self.plan.guards_checkpoints and (refusal := self._refusal()):
-            return f"; {refusal}"
-        self.layout = replace(self.layout, restarts=restarts + 1)
-        count = f"{restarts + 1} of {self.plan.max_restarts}"
-        self.log.append(f"{failure.text}; restarting all ranks ({count})")
-        return ""
-
-    def _used_up(self, restarts: int) -> str:
-        """Return why there is no further restart. The site's own limit may have allowed more."""
-        limit = self.plan.max_restarts
-        if restarts > limit:
-            return f"the job has had {restarts} restarts in a row, and --max-restarts is {limit}"
-        return f"{limit} restarts (--max-restarts) are used up"
-
-    def _will_leave_suspect(self, failure: Failure, now: float) -> bool:
-        """Add a failure to the record; return whether its ranks will move to a spare for it."""
-        if not failure.node:
-            return False
-        on_node = NodeFailure(failure.node, failure.t, failure.ran_seconds, str(failure.code))
-        if moved := self._record.add(on_node, self.layout.attempt, trained=failure.trained):
-            self.log.append(
-                f"the failure has followed the ranks from {', '.join(moved.left)} to {moved.to}: "
-                "the program is the likely cause"
-            )
-        is_broken = self.nodes[failure.node].join.is_broken
-        if not is_broken and failure.node not in self._record.suspects(now):
-            return False
-        return bool(self._moves({*self.layout.slots, *self._usable(now)}, now).get(failure.node))
-
-    def _gives_up_broken_node(self, failure: Failure) -> bool:
-        """Blame a failure on its node, not on the program, if the site has found that broken."""
-        if not failure.node or not self.nodes[failure.node].join.is_broken:
-            return False
-        self.nodes[failure.node].cannot_start = True
-        self._failure_before = None
-        self.log.append(f"{failure.text}; that node is broken, so the job waits for another")
-        return True
-
-    def _refusal(self) -> str:
-        """Return why a restart could destroy the script's work; empty: it could not."""
-        seen = self.layout.checkpoints
-        if seen.evidence == CheckpointEvidence.WRITES:
-            risk = f"could overwrite {seen.subject}"
-        elif seen.evidence == CheckpointEvidence.UNSEEN:
-            risk = f"could overwrite {seen.subject}, which the launcher cannot see"
-        else:
-            return ""
-        return (
-            "no restart: the script shows no sign of resuming, so it would begin from scratch and "
-            f"{risk}. To restart it anyway, give --max-restarts {self.plan.max_restarts}"
-        )
+        return self._failed_start_attempt == self._fast_attempt
 
     def _may_restart(self, now: float) -> bool:
         """End the job, or log how it restarts. Ranks may have saved while they ended."""
-        cause = self._stop_cause
+        cause = self._stopping.cause
         plan = self.plan
-        guarded = plan.guards_checkpoints if self._stop_is_own else plan.guards_orders
-        if guarded and (refusal := self._refusal()):
+        guarded = plan.guards_orders if self._stopping.is_ordered else plan.guards_checkpoints
+        if guarded and (refusal := restart_refusal(self.layout.checkpoints, plan.max_restarts)):
             self._failure = cause
             self._finish(cause.code if cause else 1, refusal, now)
             return False
-        seen = self.layout.checkpoints
-        if seen.evidence == CheckpointEvidence.LOOKS_UP:
-            self.log.append(
-                f"the script looked for {seen.subject} at its start; unless it loads that, it "
-                "begins from scratch"
-            )
-        elif seen.evidence != CheckpointEvidence.SNAPSHOTS:
-            self.log.append("the script is not known to resume: it may begin from scratch")
+        if warning := restart_warning(self.layout.checkpoints):
+            self.log.append(warning)
         return True
 
-    def _stop(self, grace_seconds: float, reason: str, now: float) -> None:
+    def _stop(self, grace_seconds: float, reason: str, now: float, *, is_ordered: bool) -> None:
         """End the running attempt on all nodes."""
         attempt = self.layout.attempt
         self.layout = replace(self.layout, running=False)
         rank = self._failed_rank
         stop = Stop(attempt=attempt, grace_seconds=grace_seconds, reason=reason, rank=rank)
-        if self._stop_is_own and self._failure and not self._failure.is_planned:
-            present = {name for name, node in self.nodes.items() if not node.is_silent(now)}
-            moves = self._moves(present - self._drained, now)
+        if not is_ordered and self._failure and not self._failure.is_planned:
+            present = self._members.responsive(now) - self._drained_nodes
+            moves = self._placement.moves(self.layout, present, now)
             if all(moves.values()) and len(moves) < len(self.layout.slots):
                 nodes = zip(self._first_ranks.items(), self.layout.ranks, strict=True)
                 moved = tuple((first, count) for (name, first), count in nodes if name in moves)
                 stop = replace(stop, moved=moved)
         for name, node in self.nodes.items():
-            if node.running and node.lost_t is None:
+            if node.running_attempt and node.lost_t is None:
                 self._outgoing.append((name, stop))
-        self._stop_by = now + grace_seconds + KILL_SECONDS
-        self._stop_is_graceful = grace_seconds > 0
-        self._stop_cause = self._failure
+        self._stopping = _Stopping(
+            deadline_t=now + grace_seconds + KILL_SECONDS,
+            is_graceful=grace_seconds > 0,
+            is_ordered=is_ordered,
+            cause=self._failure,
+        )
         self._downtime.on_stop(self._fault_t(now), now)
         self._enter(Phase.STOPPING, now)
 
@@ -791,23 +589,20 @@ class Coordinator:
 
     def _check_stopped(self, now: float) -> None:
         """Continue when all ranks of the attempt are gone, without nodes whose ranks do not end."""
-        ignored = self._stuck.union(self.layout.without)
+        ignored = self._stuck_nodes.union(self.layout.without)
         left = [
             name
             for name, node in self.nodes.items()
-            if node.running and not node.is_silent(now) and name not in ignored
+            if node.running_attempt and not node.is_silent(now) and name not in ignored
         ]
-        stop_by = self._stop_by
-        if self._stop_is_graceful:
+        stop_by = self._stopping.deadline_t
+        if self._stopping.is_graceful:
             stop_by = self._after_writing(stop_by, KILL_SECONDS)
-        if (left and now < stop_by) or self._awaits_launchers(now):
+        if (left and now < stop_by) or self._members.awaits_launchers(self.layout, now):
             return
         if left:
-            self.log.append(
-                f"processes on {', '.join(left)} do not end: spares take the place of these nodes, "
-                "or the job waits for them"
-            )
-            self._stuck.update(left)
+            self.log.append(coordinator_text.stuck_processes(left))
+            self._stuck_nodes.update(left)
         if self._may_restart(now):
             self._downtime.on_stopped(now)
             self._enter(Phase.WAITING, now)
@@ -824,230 +619,58 @@ class Coordinator:
 
     def _choose_nodes(self, now: float) -> None:
         """Choose the nodes of the next attempt, as soon as there are enough."""
-        slots = self._next_slots(now) if self._may_decide(now) else None
         layout = self.layout
+        waited_seconds = now - self._phase_start_t
+        is_held = bool(layout.slots) and now - self._held_t < self.plan.order_seconds
+        may_choose = self._may_decide(now) and not (self.needs_fixed_size or is_held)
         limit = self._wait_seconds if layout.slots else self.plan.node_seconds
-        if slots is not None:
-            # A job that has returned to a node after a move may stay there.
-            returned = set(layout.placement.unwanted).intersection(slots)
-            avoided = tuple(name for name in layout.placement.avoided if name not in returned)
-            self.layout = replace(
-                layout,
-                placement=replace(layout.placement, avoided=avoided),
-                attempt=max(layout.attempt + 1, self.plan.first_attempt),
-                slots=slots,
-                ranks=tuple(self.nodes[name].join.ranks for name in slots),
-            )
+        if may_choose and (chosen := self._placement.next_layout(layout, waited_seconds, now)):
+            self.layout = chosen
             self._index_slots()
             self._enter(Phase.PREPARING, now)
-        elif self._has_lost_allocation(now):
+        elif self._members.has_lost_allocation(now):
             self._finish(NO_NODE, "the job's own allocation has ended", now)
-        elif now - self._since > limit:
-            self._finish(NO_NODE, f"{self._nodes_text(now)} after {limit:g} s", now)
-        elif now - max(self._since, self._reported_t) > REPORT_SECONDS:
-            self._reported_t = now
-            self.log.append(f"waiting for launchers: {self._nodes_text(now)} are ready")
+        elif waited_seconds > limit:
+            ready = self._placement.readiness(layout, now)
+            self._finish(NO_NODE, f"{ready} after {limit:g} s", now)
+        elif now - max(self._phase_start_t, self._wait_logged_t) > REPORT_SECONDS:
+            self._wait_logged_t = now
+            ready = self._placement.readiness(layout, now)
+            self.log.append(f"waiting for launchers: {ready} are ready")
 
-    def _has_lost_allocation(self, now: float) -> bool:
-        """Return whether only requested spares are left, which a cancel of the job does not end."""
-        own = [node for node in self.nodes.values() if not node.join.is_requested]
-        return len(own) < len(self.nodes) and all(
-            node.lost_t is not None and now - node.lost_t >= RECONNECT_SECONDS and not node.may_live
-            for node in own
-        )
+    def _may_decide(self, now: float) -> bool:
+        return self._members.may_decide(self.layout, self.plan.nodes_min, now)
 
     def _index_slots(self) -> None:
         firsts = accumulate(self.layout.ranks, initial=0)
         self._first_ranks = dict(zip(self.layout.slots, firsts, strict=False))
 
-    def _nodes_text(self, now: float) -> str:
-        """Return how many of the needed nodes can run ranks, such as `3 of 4 nodes`."""
-        ready = set(self._usable(now)).difference(self._avoided())
-        if self.layout.slots:
-            ready &= {*self.layout.slots, *self._spares(now)}
-        needed = self._fixed_nodes() or len(self.layout.slots) or self.plan.nodes_max
-        return f"{len(ready)} of {needed} nodes"
-
-    def _fixed_nodes(self) -> int | None:
-        """Return how many nodes the saved state needs; None: any, or a number that is not allowed.
-
-        In that case the user has asked for another size, and the restore decides.
-        """
-        if self._fixed_size is None or not self.nodes:
-            return None
-        world = self._fixed_size.world
-        if sum(self.layout.ranks) == world:
-            return len(self.layout.slots)
-        count, rest = divmod(world, max(1, *(node.join.ranks for node in self.nodes.values())))
-        return count if not rest and self.plan.nodes_min <= count <= self.plan.nodes_max else None
-
-    def _may_decide(self, now: float) -> bool:
-        """Return whether no other coordinator can start the job at the same time.
-
-        Another one could, beyond a partition, if enough launchers are out of reach. Then
-        the larger side starts the job; of two halves, the one with the first coordinator.
-        """
-        if self._awaits_launchers(now):
-            return False  # or spares would take the slots of healthy nodes
-        hidden = reached = 0
-        for name, node in self.nodes.items():
-            if name in self.layout.without or node.leaving:
-                continue
-            last_t = node.heard_t if node.lost_t is None else node.lost_t
-            if not node.is_silent(now):
-                reached += 1
-            elif now - last_t < SILENCE_LIMIT_SECONDS:
-                hidden += 1
-        if hidden < self.plan.nodes_min or reached > hidden:
-            return True
-        return reached == hidden and not self._took_over
-
-    def _next_slots(self, now: float) -> tuple[str, ...] | None:
-        """Return the node of each slot; None: too few nodes so far."""
-        usable = self._usable(now)
-        if self.needs_fixed_size or (
-            self.layout.slots and now - self._held_t < self.plan.order_seconds
-        ):
-            return None
-        fixed = self._fixed_nodes()
-        least = fixed or self.plan.nodes_min
-        most = fixed or self.plan.nodes_max
-        if not self.layout.slots or fixed not in (None, len(self.layout.slots)):
-            return self._first_slots(usable, least, most, now)
-        moves = self._moves(set(usable), now)
-        found = tuple(filter(None, (moves.get(name, name) for name in self.layout.slots)))
-        if len(found) == len(self.layout.slots):
-            suspects = self._suspects(now).difference(self.layout.placement.unwanted)
-            for old, new in moves.items():
-                why = ", which was first to fail twice" if old in suspects else ""
-                if self.nodes[old].join.is_broken:
-                    why = ", which the site has found broken"
-                self.log.append(f"{new} takes the place of {old}{why}")
-            if self._record.note_start({old: str(new) for old, new in moves.items()}, now):
-                self.layout = replace(self.layout, restarts=min(self.layout.restarts, 1))
-            return found
-        waited = self.layout.placement.shrinks or now - self._since >= self.plan.join_seconds
-        return found if len(found) >= least and waited else None
-
-    def _moves(self, usable: set[str], now: float) -> dict[str, str | None]:
-        """Return the nodes that give up their slots, each with the spare that takes it."""
-        layout = self.layout
-        ranks = dict(zip(layout.slots, layout.ranks, strict=True))
-        return place(
-            layout.slots,
-            self._spares(now),
-            unusable=self._avoided() | (ranks.keys() - usable),
-            suspects=self._suspects(now),
-            assigned=layout.placement.moves,
-            fits=lambda node, spare: self.nodes[spare].join.ranks == ranks[node],
-        )
-
-    def _avoided(self) -> set[str]:
-        """Return the nodes in service on which no rank may start."""
-        placement = self.layout.placement
-        return set(placement.avoided) - set(placement.unwanted).difference(self.layout.slots)
-
-    def _suspects(self, now: float) -> set[str]:
-        placement = self.layout.placement
-        last_choices = (name for name, node in self.nodes.items() if node.join.is_last_choice)
-        return self._record.suspects(now).union(
-            placement.suspects, placement.unwanted, last_choices
-        )
-
-    def _first_slots(
-        self, usable: list[str], least: int, most: int, now: float
-    ) -> tuple[str, ...] | None:
-        node_ranks = {name: self.nodes[name].join.node_rank for name in usable}
-        ordered = sorted(usable, key=lambda name: (node_ranks[name] is None, node_ranks[name] or 0))
-        # The scheduler may not have learned of a quarantine yet; or a person has ended it there.
-        ordered.sort(key=lambda name: self.nodes[name].join.is_last_choice)
-        waited = now - self._since
-        if len(ordered) >= most:
-            first = ordered[:most]
-            joins = (node.join for node in self.nodes.values())
-            failed = {join.node_rank for join in joins if join.preflight == "failed"}
-            positions = (at for at in range(len(self.nodes)) if at not in failed)
-            in_order = all(
-                node_ranks[name] in (None, at) and not self.nodes[name].join.is_last_choice
-                for at, name in zip(positions, first, strict=False)
-            )
-            is_chosen = in_order or waited >= ORDER_OF_NODES_SECONDS
-            return self._in_previous_order(first) if is_chosen else None
-        enough = len(ordered) >= least and waited >= self.plan.join_seconds
-        return tuple(ordered) if enough else None
-
-    def _in_previous_order(self, names: list[str]) -> tuple[str, ...]:
-        """Order the nodes of a requeued job so that ranks start where their copies are."""
-        kept: dict[int, str] = {}
-        for join in (self.nodes[name].join for name in names):
-            if join.former_rank is not None and 0 <= join.former_rank < len(names) * join.ranks:
-                kept.setdefault(join.former_rank // join.ranks, join.node)
-        placed = set(kept.values())
-        others = (name for name in names if name not in placed)
-        return tuple(kept.get(index) or next(others) for index in range(len(names)))
-
-    def _usable(self, now: float) -> list[str]:
-        """Return the nodes that can run ranks now, in the order in which they joined."""
-        found = [
-            (node.number, name)
-            for name, node in self.nodes.items()
-            if not (node.is_silent(now) or node.leaving or node.running or node.is_out_of_service)
-            and name not in self.layout.without
-            and node.join.preflight != "failed"
-            and not (node.cannot_start and node.join.is_broken)
-        ]
-        return [name for _, name in sorted(found)]
-
     def _spares(self, now: float) -> tuple[str, ...]:
-        idle = (name for name in self._usable(now) if name not in self._first_ranks)
-        return tuple(name for name in idle if not self.nodes[name].join.is_broken)
+        return self._members.spares(self.layout, now)
 
-    def sound_spares(self, now: float) -> set[str]:
+    def healthy_spares(self, now: float) -> set[str]:
         """Return the spares against which nothing is known but an operator's move."""
-        placement = self.layout.placement
-        vacated = set(placement.avoided).intersection(placement.unwanted)
-        return set(self._spares(now)) - (self._suspects(now) - vacated)
+        return self._placement.healthy_spares(self.layout, now)
 
     def missing_nodes(self, now: float) -> set[str]:
         """Return the nodes for whose slots the job is waiting, because no spare can take them."""
-        is_waiting = self.phase is Phase.WAITING and now - self._since >= MISSING_SECONDS
+        is_waiting = self.phase is Phase.WAITING and now - self._phase_start_t >= MISSING_SECONDS
         if not is_waiting or not self._may_decide(now):
             return set()
-        moves = self._moves(set(self._usable(now)), now)
+        usable = set(self._members.usable(self.layout, now))
+        moves = self._placement.moves(self.layout, usable, now)
         return {name for name, spare in moves.items() if spare is None}
-
-    def _members(self) -> list[str]:
-        """Return the launchers that take part, first the deputies in the order of takeovers."""
-        node_ranks = {name: index for index, name in enumerate(self.layout.slots)}
-        without = set(self.layout.without)
-        names = [
-            name for name, node in self.nodes.items() if node.lost_t is None and name not in without
-        ]
-        names.sort(key=lambda name: node_ranks.get(name, len(node_ranks) + self.nodes[name].number))
-        return list(dict.fromkeys([*choose_deputies(names, len(node_ranks)), *names]))
 
     def _publish_layout(self, now: float) -> None:
         """Send the deputies what they need to take over, and the others what is new to them."""
         self._members_changed = False
-        self._layout_t = now
-        names = self._members()
-        joins = (self.nodes[name].join for name in names)
-        members = tuple(LauncherMember(join.node, join.address, join.port) for join in joins)
+        self._layout_checked_t = now
+        members = self._members.in_takeover_order(self.layout)
         self.layout = replace(self.layout, members=members, spares=self._spares(now))
-        connected = [name for name, node in self.nodes.items() if node.lost_t is None]
-        whole = {*names[:DEPUTIES], self.layout.coordinator}
-        for name, part in zip(connected, layout_parts(self.layout, connected), strict=True):
-            node = self.nodes[name]
-            if name in whole or len(connected) <= DEPUTIES:
-                node.part = None
-                self._outgoing.append((name, self.layout))
-                continue
-            if part != node.part:
-                node.part = part
-                self._outgoing.append((name, part))
+        self._outgoing += self._members.layouts_to_send(self.layout)
 
     def _enter(self, phase: Phase, now: float) -> None:
         self.phase = phase
-        self._since = now
+        self._phase_start_t = now
         self._failure = None
         self._knows_size = False

@@ -16,7 +16,7 @@ from typing import Final, Literal
 
 from outrider.errors import InputError
 from outrider.job_keys import spare_comment
-from outrider.launcher.coordinator import JobPlan
+from outrider.launcher.job_plan import JobPlan
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.launcher.messages import Preflight
 from outrider.launcher.parent_job import PARENT_VARIABLE, parent_name

@@ -21,6 +21,14 @@ class Checkpoints(msgspec.Struct, frozen=True, array_like=True):
     subject: str = ""
 
 
+class StepRange(msgspec.Struct, frozen=True, array_like=True):
+    """The first and the newest step that a rank has finished in an attempt."""
+
+    attempt: int
+    first: int
+    newest: int
+
+
 class Downtime(msgspec.Struct, frozen=True, array_like=True):
     """The first phases of `RestartPhases`, and the wait from their end until the next `Start`."""
 
@@ -121,6 +129,7 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
         held: the site waits with the restart of the job, and so must its launchers.
         released_fence: of the site's last order that has returned this node to service.
         fast_attempt: the last one that has used standbys or received caches on this node.
+        steps: None if the script reports none, or does not resume.
     """
 
     writing: bool = False
@@ -130,6 +139,7 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
     broken: bool = False
     released_fence: int = 0
     fast_attempt: int = 0
+    steps: StepRange | None = None
 
 
 class Leaving(_Message, tag="leaving", frozen=True, kw_only=True):

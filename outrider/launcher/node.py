@@ -24,19 +24,14 @@ from outrider.launcher.agent_link import AgentLink, exit_line
 from outrider.launcher.awake_clock import AwakeClock
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.code_changes import CodeWatch
-from outrider.launcher.coordinator import SILENCE_LIMIT_SECONDS, WRITING_SECONDS_MAX
-from outrider.launcher.coordinator_link import (
-    PING_SECONDS,
-    SILENT_SECONDS,
-    TICK_SECONDS,
-    CoordinatorLink,
-    LauncherError,
-)
+from outrider.launcher.coordinator import WRITING_SECONDS_MAX
+from outrider.launcher.coordinator_link import CoordinatorLink
 from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.hang_sources import HangSources
 from outrider.launcher.hung_ranks import describe_hang
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.launch_plan import LaunchOptions
+from outrider.launcher.membership import SILENCE_LIMIT_SECONDS
 from outrider.launcher.messages import (
     Checkpoints,
     Ended,
@@ -63,6 +58,7 @@ from outrider.launcher.standby_pool import StandbyPool
 from outrider.launcher.start_observer import StartObserver
 from outrider.launcher.supervisor_link import SupervisorLink
 from outrider.launcher.threads import in_thread
+from outrider.launcher.transport import PING_SECONDS, SILENT_SECONDS, TICK_SECONDS, LauncherError
 from outrider.protocol.lost_ranks import WRITER_COMMAND, LostRanks, WrittenSnapshot
 from outrider.protocol.start_times import Mark
 from outrider.snapshots.layout import job_folder
@@ -255,7 +251,7 @@ class Launcher:
                 job=options.plan.job,
                 node=self._node,
                 address=options.address,
-                port=self._link.port,
+                port=self._link.state.port,
                 ranks=options.ranks,
                 master_port=free_ports(1)[0],
                 node_rank=options.node_rank,
@@ -276,8 +272,10 @@ class Launcher:
         for local_rank, rank in self._ranks.items():
             if rank.code is not None and not self._stopping:
                 self._report_exit(local_rank, rank)
-        if self._link.order is not None:
-            self._link.send(self._link.order)  # it may have gone to a coordinator that was lost
+        if self._link.state.order is not None:
+            self._link.send(
+                self._link.state.order
+            )  # it may have gone to a coordinator that was lost
 
     def _make_ping(self) -> Ping:
         return Ping(
@@ -288,6 +286,7 @@ class Launcher:
             held=self._agent is not None and self._agent.is_held(self._attempt),
             released_fence=self._agent.released_fence if self._agent else 0,
             fast_attempt=self._fast_attempt,
+            steps=self._memory.steps(),
         )
 
     def _checkpoints(self) -> Checkpoints | None:
@@ -372,7 +371,7 @@ class Launcher:
     def _prepare_standbys(self, records: list[ImportRecord]) -> None:
         self._expects_steps |= any(record.has_stepped for record in records)
         self._standbys.learn(records)
-        if not self._link.over:
+        if not self._link.state.is_over:
             self._standbys.prepare()
 
     async def _watch_standbys(self) -> None:
@@ -572,7 +571,7 @@ class Launcher:
 
     async def _finish(self, finish: Finish) -> None:
         """End the ranks that still run, and this launcher."""
-        self._link.over = True
+        self._link.state.is_over = True
         self._stopping = True
         self._memory.announce_failure(finish.rank)
         await self._end_ranks(signal.SIGTERM, self._options.plan.grace_seconds)
@@ -695,7 +694,7 @@ class Launcher:
             return
         self._leaving = number
         self._memory.announce_failure(-1)  # its copies end with it
-        self._link.over = True
+        self._link.state.is_over = True
         passed_on = signal.SIGINT if number == signal.SIGINT else signal.SIGTERM
         asked_ns = time.monotonic_ns()
         ending = self._end_ranks(passed_on, self._options.plan.grace_seconds)

@@ -16,7 +16,7 @@ import msgspec
 
 from outrider.errors import InputError
 from outrider.launcher.agent_link import report_preflight
-from outrider.launcher.coordinator import NO_NODE
+from outrider.launcher.job_plan import NO_NODE
 from outrider.launcher.launch_plan import LaunchOptions, allocated_nodes, endpoint_text
 from outrider.launcher.messages import Preflight
 from outrider.signals import NodeCheckResult

@@ -13,7 +13,7 @@ from typing import Final
 from outrider.launcher.awake_clock import AwakeClock
 from outrider.launcher.checkpoint_use import CheckpointEvidence, read_evidence
 from outrider.launcher.imports.record import ImportRecord
-from outrider.launcher.messages import Checkpoints, Start
+from outrider.launcher.messages import Checkpoints, Start, StepRange
 from outrider.protocol.area import EACH_STEP, read_labels
 from outrider.protocol.launcher_notes import (
     COPIES_VARIABLE,
@@ -22,7 +22,7 @@ from outrider.protocol.launcher_notes import (
     note_failed_rank,
     read_notes,
 )
-from outrider.protocol.start_times import Mark, Moment, clear_marks, read_marks
+from outrider.protocol.start_times import Mark, Moment, clear_marks, read_marks, read_steps
 from outrider.system.linux import memory_file
 
 #: A rank whose snapshot made no progress for this long is not writing, seconds.
@@ -112,6 +112,13 @@ class RankMemory:
     def marks(self, local_rank: int) -> dict[Mark, Moment]:
         """Return the points of its start that a rank of the newest attempt has reached."""
         return read_marks(self._files[local_rank].notes)
+
+    def steps(self) -> StepRange | None:
+        """Return the steps of the newest attempt, if the script resumes: else they count from 0."""
+        for files in self._files.values():
+            if read_notes(files.notes).resumes and (steps := read_steps(files.notes)):
+                return StepRange(files.attempt, *steps)
+        return None
 
     def checkpoints(self) -> Checkpoints:
         """Return the highest evidence that any rank of this node has left, in any attempt."""

@@ -8,8 +8,8 @@ import socket
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from outrider.launcher.coordinator_link import LAST_SECONDS, LINE_BYTES_MAX, LauncherError
 from outrider.launcher.rank_start import INTERPRETER
+from outrider.launcher.transport import LAST_SECONDS, LINE_BYTES_MAX, LauncherError
 
 
 class SupervisorLink:

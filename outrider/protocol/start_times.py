@@ -1,8 +1,9 @@
 """When a rank passed each point of its start. It writes that into its launcher's notes.
 
 They follow the other notes (`launcher_notes`) at `OFFSET`: for each `Mark` the time, and how much
-of the time until then was spent in imports, in nanoseconds of CLOCK_MONOTONIC. 0: not reached. The
-launcher clears them before each start. Standard library only.
+of the time until then was spent in imports, in nanoseconds of CLOCK_MONOTONIC. 0: not reached.
+Then come 1 + the number of the first and of the newest step that the SDK has finished. The launcher
+clears them all before each start. Standard library only.
 """
 
 import contextlib
@@ -38,7 +39,8 @@ class Moment(NamedTuple):
     imports_ns: int = 0
 
 
-_SIZE: Final = len(Mark) * _ENTRY.size
+_STEPS_OFFSET: Final = OFFSET + len(Mark) * _ENTRY.size
+_SIZE: Final = (len(Mark) + 1) * _ENTRY.size
 _writers: list[tuple[mmap.mmap, Callable[[], int]]] = []
 
 
@@ -51,6 +53,13 @@ def read_marks(descriptor: int) -> dict[Mark, Moment]:
     """Return the marks that a rank has reached. For the launcher."""
     entries = _ENTRY.iter_unpack(os.pread(descriptor, _SIZE, OFFSET))
     return {mark: Moment(*entry) for mark, entry in zip(Mark, entries, strict=False) if entry[0]}
+
+
+def read_steps(descriptor: int) -> tuple[int, int] | None:
+    """Return a rank's first and newest step; None: it has reported none. For the launcher."""
+    entry = os.pread(descriptor, _ENTRY.size, _STEPS_OFFSET)
+    first, newest = _ENTRY.unpack(entry.ljust(_ENTRY.size, b"\0"))
+    return (first - 1, newest - 1) if first and newest else None
 
 
 def begin_marks(imports_ns: Callable[[], int]) -> None:
@@ -66,6 +75,13 @@ def set_mark(mark: Mark) -> None:
     """Note that this rank has reached a mark, if `outrider run` has started it."""
     for memory, imports_ns in _writers:
         _ENTRY.pack_into(memory, OFFSET + mark * _ENTRY.size, time.monotonic_ns(), imports_ns())
+
+
+def note_step(step: int) -> None:
+    """Note that this rank has finished a step, if `outrider run` has started it."""
+    for memory, _ in _writers:
+        first, _newest = _ENTRY.unpack_from(memory, _STEPS_OFFSET)
+        _ENTRY.pack_into(memory, _STEPS_OFFSET, first or step + 1, step + 1)
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from outrider.protocol import cells
+from outrider.protocol import cells, start_times
 from outrider.sdk.devices.device import StreamEvents
 from outrider.sdk.log import info, warn_for_job, warn_once
 from outrider.sdk.rank_parts import RankParts
@@ -177,6 +177,7 @@ class StepLoop:
                 progress.update()
             else:
                 progress.end_step(metrics, nans)
+            start_times.note_step(step)
             if self._random.reseeds:
                 self._random.seed_all(step + 1)
             if not self._copier.not_saved and progress.boundary.step == step:

@@ -9,11 +9,11 @@ from alerts.deliverer import Deliverer
 from alerts.registry import make_senders
 from alerts.schedulers.launcher import LauncherRestarts
 from detectors.core.leader.council_state import CouncilState, JobRecord
-from detectors.core.leader.crash_loops import FailureCount, FirstStep
 from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.protocol import Control, OutboxRow
 from outrider.config.alerts import AlertsConfig, SpareCheck
 from outrider.config.targets import Target
+from outrider.recovery.restart_budget import FailureCount, FirstStep
 from testbed.deliveries import Leader, Receiver, row, until
 from testbed.stored_incidents import encoded
 

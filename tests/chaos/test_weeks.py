@@ -23,7 +23,8 @@ from drills.chaos.models import kubernetes_model, launchers
 from drills.chaos.run import play_virtual
 from drills.chaos.story import shrink
 from drills.chaos.weeks import make_own_week, make_plain_week, make_week
-from outrider.launcher.coordinator import Coordinator, JobPlan
+from outrider.launcher.coordinator import Coordinator
+from outrider.launcher.job_plan import JobPlan
 from outrider.node_conditions import NodeCondition, Removal, ServiceState
 from outrider.recovery.failure_record import FailureRecord
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from detectors.core.leader.crash_loops import AttemptSteps, FailureCount, FirstStep
+from outrider.recovery.restart_budget import AttemptSteps, FailureCount, FirstStep
 
 
 def until(step, seconds=100.0):

@@ -6,13 +6,13 @@ from support.votes import make_vote
 from detectors.core.cluster.job_starts import DescribedStart
 from detectors.core.leader.council import Council
 from detectors.core.leader.council_state import NewestRestart, NodeCheck
-from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import JobCondition, Lifecycle, Replace, open_incident
 from outrider.protocol.wire import Placement, RerunPlan
 from outrider.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.recovery.restart_budget import FailureCount
 from outrider.refusals import OBSERVED
 from outrider.signals import Subject
 

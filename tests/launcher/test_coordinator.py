@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from outrider.launcher import coordinator as module
-from outrider.launcher import restart_budget
-from outrider.launcher.coordinator import NO_NODE, Coordinator, JobPlan, Phase
+from outrider.launcher import membership, own_restarts, slot_placement
+from outrider.launcher.coordinator import Coordinator, Phase
+from outrider.launcher.job_plan import NO_NODE, JobPlan
 from outrider.launcher.messages import (
     Ended,
     Finish,
@@ -23,11 +24,12 @@ from outrider.launcher.messages import (
     Refused,
     RestartOrder,
     Start,
+    StepRange,
     Stop,
     ToLauncher,
 )
 from outrider.protocol.wire import Placement
-from outrider.recovery.progress import TRAINING_SECONDS
+from outrider.recovery.restart_budget import TRAINING_SECONDS
 from outrider.snapshots.fixed_size import FixedSize
 
 TICK = 0.1
@@ -170,7 +172,7 @@ def test_killed_rank_restarts_all_ranks_on_the_same_nodes() -> None:
 def test_spare_takes_the_slot_of_a_lost_node(loss: str) -> None:
     job = SimulatedJob(nodes=2, spares=1)
     getattr(job, loss)("n0" if loss == "kill" else "n1")
-    job.wait(module.SILENT_SECONDS + 1)
+    job.wait(membership.SILENT_SECONDS + 1)
     if loss == "cut":
         job.exit("n0", 1)  # its collective reports the lost peer
     job.wait(2)
@@ -180,7 +182,7 @@ def test_spare_takes_the_slot_of_a_lost_node(loss: str) -> None:
 def test_silence_alone_ends_nothing_for_a_minute() -> None:
     job = SimulatedJob(nodes=2, spares=1)
     job.cut("n1")
-    job.wait(module.SILENCE_LIMIT_SECONDS - 2)
+    job.wait(membership.SILENCE_LIMIT_SECONDS - 2)
     assert job.running_on == ("n0", "n1")
     job.wait(4)
     assert job.running_on == ("n0", "n2")
@@ -238,6 +240,28 @@ def test_an_attempt_that_made_progress_renews_the_allowed_restarts() -> None:
     assert codes == [None, None, 1]
 
 
+@pytest.mark.parametrize(
+    ("attempts", "restarts"),
+    [
+        pytest.param([(0, 100, 20), (100, 200, 20), (200, 300, 20)], 1, id="later steps"),
+        pytest.param([(0, 900, 700), (0, 900, 1400), (0, 900, 700)], 3, id="the same step"),
+        pytest.param([(0, 100, 20), (0, 50, 20), (0, 100, 20)], 3, id="no further"),
+        pytest.param([(0, 9, 700), (10, 10, 1400), (11, 11, 700)], 1, id="slow steps"),
+    ],
+)
+def test_a_script_that_reports_steps_is_judged_by_them(
+    attempts: list[tuple[int, int, float]], restarts: int
+) -> None:
+    job = SimulatedJob(nodes=1)
+    for attempt, (first, newest, seconds) in enumerate(attempts, 1):
+        job.wait(seconds)
+        job.send("n0", Ping(steps=StepRange(attempt, first, newest)))
+        job.send("n0", Ping(steps=StepRange(attempt - 1, 0, 10**6)))  # of an idle node
+        job.exit("n0", 1)
+        job.wait(1)
+    assert job.coordinator.layout.restarts == restarts
+
+
 def test_script_that_fails_at_import_is_not_restarted_for_ever() -> None:
     job = SimulatedJob(nodes=1, max_restarts=100)
     for _ in range(2):
@@ -262,7 +286,7 @@ FULL_DISK = "OSError: [Errno 28] No space left on device: 'step-{}'"
 def test_only_an_incurable_error_that_returns_soon_ends_the_restarts(
     errors: list[str], helped_seconds: float, starts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restart_budget, "HELPED_SECONDS", helped_seconds)
+    monkeypatch.setattr(own_restarts, "HELPED_SECONDS", helped_seconds)
     job = SimulatedJob(nodes=1, max_restarts=3)
     for attempt, error in enumerate(errors, 1):
         said = error.format(attempt)
@@ -413,7 +437,7 @@ def test_a_job_whose_state_needs_its_size_waits_for_a_node(comes: bool) -> None:
         assert job.running_on == ("n0", "n3", "n2")
     else:
         job.wait(20)
-        assert job.coordinator.exit_code == module.NO_NODE
+        assert job.coordinator.exit_code == NO_NODE
 
 
 @pytest.mark.parametrize(("world", "nodes"), [(None, 3), (4, 2), (2, 1), (5, 3), (8, 3)])
@@ -435,7 +459,7 @@ def test_a_job_returns_to_its_size_after_a_refused_restore() -> None:
     job.wait(10)
     assert job.running_on == ()
     job.join(SimulatedLauncher("n3", 3))
-    job.wait(module.ORDER_OF_NODES_SECONDS)
+    job.wait(slot_placement.ORDER_OF_NODES_SECONDS)
     assert job.running_on == ("n0", "n2", "n3")
 
 
@@ -489,7 +513,7 @@ def test_a_launcher_with_the_number_of_the_next_start_continues_the_attempts() -
     job.coordinator = Coordinator.take_over(plan, "n1", job.layout, job.now)
     for name in ("n1", "n2"):
         job.introduce(job.launchers[name])
-    job.wait(module.TAKEOVER_SECONDS + 2)
+    job.wait(membership.TAKEOVER_SECONDS + 2)
     assert (job.running_on, job.layout.attempt) == (("n2", "n1"), 2)
 
 
@@ -504,7 +528,7 @@ def test_next_launcher_takes_over(failure: str) -> None:
             job.introduce(launcher)
     if failure == "a rank too":
         job.exit("n1", 1)
-    job.wait(module.TAKEOVER_SECONDS + 2)
+    job.wait(membership.TAKEOVER_SECONDS + 2)
     assert job.running_on == (("n0", "n1") if failure == "nothing" else ("n2", "n1"))
 
 
@@ -696,7 +720,7 @@ def test_silence_that_led_to_a_takeover_ends_nothing_for_a_minute() -> None:
     job.coordinator = Coordinator.take_over(job.plan, "n1", job.layout, job.now, after_silence=True)
     for name in ("n1", "n2"):
         job.introduce(job.launchers[name])
-    job.wait(module.SILENCE_LIMIT_SECONDS - 2)
+    job.wait(membership.SILENCE_LIMIT_SECONDS - 2)
     assert job.running_on == ("n0", "n1")
     job.wait(4)
     assert job.running_on == ("n2", "n1")
@@ -784,7 +808,7 @@ def test_a_vacated_node_needs_no_replacement_and_a_drained_one_does(listed_as, s
     job = SimulatedJob(nodes=2, spares=1)
     placement = Placement(unwanted=("n1",), **{listed_as: ("n1",)})
     job.send("n0", RestartOrder(attempt=1, fence=9, without=("n1",), placement=placement))
-    assert (job.running_on, job.coordinator.sound_spares(job.now)) == (("n0", "n2"), spares)
+    assert (job.running_on, job.coordinator.healthy_spares(job.now)) == (("n0", "n2"), spares)
 
 
 def test_an_order_for_an_earlier_start_with_the_same_attempt_is_ignored() -> None:
@@ -835,7 +859,7 @@ def test_a_node_that_failed_its_preflight_gets_no_ranks_at_the_start_or_as_a_spa
 
 def test_a_node_without_a_verdict_of_its_preflight_is_the_last_choice() -> None:
     job = after_preflight("unknown", "passed", "passed")
-    job.wait(module.ORDER_OF_NODES_SECONDS + 1)
+    job.wait(slot_placement.ORDER_OF_NODES_SECONDS + 1)
     assert job.coordinator.layout.slots == ("n1", "n2")
     job.kill("n1")
     job.wait(5.0)
@@ -846,7 +870,7 @@ def test_ranks_leave_a_broken_node_without_an_order_and_not_for_a_broken_spare()
     job = SimulatedJob(nodes=2, spares=2)
     for node in ("n1", "n2"):
         job.send(node, Ping(broken=True))
-    assert job.coordinator.sound_spares(job.now) == {"n3"}
+    assert job.coordinator.healthy_spares(job.now) == {"n3"}
     job.exit("n1", 1)
     job.deliver(job.coordinator.advance(job.now + 1))
     assert job.running_on == ("n0", "n3")

@@ -8,10 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from collectors.agent.jobs.local_socket import decode_line
-from outrider.launcher import coordinator_link
+from outrider.launcher import transport
 from outrider.launcher.agent_link import description_line
-from outrider.launcher.coordinator import Coordinator, JobPlan, Phase
+from outrider.launcher.coordinator import Coordinator, Phase
 from outrider.launcher.deputies import DEPUTIES
+from outrider.launcher.job_plan import JobPlan
 from outrider.launcher.launch_plan import LaunchOptions
 from outrider.launcher.messages import Ended, Join, Layout, Ping, RestartOrder, Start, encode
 from outrider.launcher.rank_variables import rank_environment
@@ -142,7 +143,7 @@ def test_the_limit_of_open_files_is_raised_or_named(monkeypatch):
     limits = []
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 4096))
     monkeypatch.setattr(resource, "setrlimit", lambda _, pair: limits.append(pair))
-    coordinator_link._allow_connections(1250)
+    transport._allow_connections(1250)
     assert limits == [(4096, 4096)]
-    with pytest.raises(coordinator_link.LauncherError, match="the hard limit is 4096"):
-        coordinator_link._allow_connections(5000)
+    with pytest.raises(transport.LauncherError, match="the hard limit is 4096"):
+        transport._allow_connections(5000)

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from outrider.launcher.coordinator_link import TIMEOUT_SECONDS, FailedHandshakes, LauncherError
 from outrider.launcher.handshake import (
     AuthenticationError,
     ClientHandshake,
@@ -19,6 +18,7 @@ from outrider.launcher.handshake import (
     Session,
 )
 from outrider.launcher.job_secrets import JobSecrets, default_sources, secret_in_file
+from outrider.launcher.transport import TIMEOUT_SECONDS, FailedHandshakes, LauncherError
 
 A, B, C = (bytes([number]) * 32 for number in range(1, 4))
 

@@ -27,7 +27,7 @@ while not os.path.exists("end"):
 JOIN = {"type": "join", "job": "job", "node": "x", "address": "::1", "port": 1, "ranks": 1}
 RESTART = {"type": "restart", "attempt": 1, "fence": 99_000_000_000}
 CLAIM = {"type": "claim", "launch": "", "address": "::1", "port": 1, "strength": [9, 9, True, ""]}
-GIVES_UP_SOON = {"outrider.launcher.coordinator_link:TIMEOUT_SECONDS": 0.1}
+GIVES_UP_SOON = {"outrider.launcher.transport:TIMEOUT_SECONDS": 0.1}
 
 
 class Job:

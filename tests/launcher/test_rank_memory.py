@@ -14,7 +14,8 @@ from outrider.launcher import messages
 from outrider.launcher.coordinator import KILL_SECONDS, WRITING_SECONDS_MAX
 from outrider.launcher.messages import Ended, Ping, RestartOrder
 from outrider.launcher.rank_memory import RankMemory
-from outrider.protocol.launcher_notes import COPIES_VARIABLE
+from outrider.protocol import start_times
+from outrider.protocol.launcher_notes import COPIES_VARIABLE, NOTES_VARIABLE, note_resumes
 from tests.launcher.test_coordinator import SimulatedJob
 
 FIRST = messages.Start(
@@ -223,3 +224,18 @@ def test_second_ctrl_c_kills_a_writer(start: Start) -> None:
     assert any("a second Ctrl-C" in line for line in process.stderr)
     process.send_signal(signal.SIGINT)
     assert end(process)[:2] == (130, "")
+
+
+def test_steps_count_only_of_a_script_that_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
+    memory = RankMemory()
+    monkeypatch.setenv(NOTES_VARIABLE, memory.prepare(0, 0, FIRST)[NOTES_VARIABLE])
+    monkeypatch.setattr(start_times, "_writers", [])
+    start_times.begin_marks(int)
+    for step in range(3):
+        start_times.note_step(step)
+    assert memory.steps() is None
+    note_resumes()
+    assert memory.steps() == messages.StepRange(attempt=1, first=0, newest=2)
+    memory.prepare(0, 0, replace(FIRST, attempt=2))
+    assert memory.steps() is None
+    memory.close()

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 from support.launchers import SECONDS
 
-from outrider.launcher import coordinator_link
-from outrider.launcher.coordinator import NO_NODE, JobPlan
+from outrider.launcher import election, transport
 from outrider.launcher.coordinator_link import CoordinatorLink
+from outrider.launcher.job_plan import NO_NODE, JobPlan
 from outrider.launcher.job_secrets import NONE
 from outrider.launcher.launch_plan import LaunchOptions, spare_script
 from outrider.launcher.messages import Finish, Join, LauncherMember, Layout, Ping, encode
@@ -26,9 +26,9 @@ OPTIONS = LaunchOptions(
 
 
 async def test_it_ends_after_its_job_although_its_node_is_quarantined(monkeypatch):
-    monkeypatch.setattr(coordinator_link, "ABANDONED_SECONDS", 0.0)
+    monkeypatch.setattr(election, "ABANDONED_SECONDS", 0.0)
     for limit in ("ANSWER_SECONDS", "CONNECT_SECONDS", "SILENT_SECONDS"):
-        monkeypatch.setattr(coordinator_link, limit, SECONDS)
+        monkeypatch.setattr(transport, limit, SECONDS)
 
     async def coordinate(reader, writer):
         if b"ping" in await reader.readline():

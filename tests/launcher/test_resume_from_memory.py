@@ -62,3 +62,46 @@ def test_each_state_has_one_writer(start: Start, tmp_path: Path, states: str, cl
     (folder,) = root.glob(f"*/step-{int(step) + 1:08d}")
     assert json.loads((folder / "MANIFEST.json").read_text())["classes"] == classes
     assert len(list(folder.glob("*.safetensors"))) == len(set(classes)), list(folder.iterdir())
+
+
+FAILS_EVERY_TEN_STEPS = """
+    import os, time
+    import torch
+    import outrider
+
+    attempt = int(os.environ["OUTRIDER_ATTEMPT"])
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    run = outrider.attach(model=model, optimizer=optimizer, save_every_steps=5)
+    run.restore()
+    while run.next_step < 10 * attempt:
+        with run.step():
+            model(torch.ones(1)).sum().backward()
+            optimizer.step()
+        run.writer.wait()
+    while not os.path.exists(f"reported-{10 * attempt - 1}"):
+        time.sleep(0.01)
+    os._exit(int(attempt < 4))
+"""
+SHOWS_REPORTED_STEPS = """
+from outrider.launcher.own_restarts import OwnRestarts
+def on_steps(restarts, steps, plain=OwnRestarts.on_steps):
+    plain(restarts, steps)
+    open(f"reported-{steps.newest}", "w").close()
+OwnRestarts.on_steps = on_steps
+"""
+
+
+def test_failures_at_ever_later_steps_do_not_use_up_the_restarts(
+    start: Start, tmp_path: Path
+) -> None:
+    process = start(
+        FAILS_EVERY_TEN_STEPS,
+        *("--max-restarts", "1", "--preload=torch"),
+        agent=None,
+        snapshots=tmp_path / "snapshots",
+        limits={"outrider.recovery.restart_budget:SAME_STEP_SECONDS": 0},
+        startup=FORKED_RANKS + SHOWS_REPORTED_STEPS,
+    )
+    status, _, errors = end(process)
+    assert (status, errors.count("restarting all ranks (1 of 1)")) == (0, 3), errors

@@ -251,7 +251,7 @@ def test_spare_that_comes_after_the_end_of_its_job_ends_well(start: Start) -> No
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         endpoint = f"127.0.0.1:{closed.getsockname()[1]}"
-        limits = {"outrider.launcher.coordinator_link:TAKEOVER_SECONDS": 0.2}
+        limits = {"outrider.launcher.election:TAKEOVER_SECONDS": 0.2}
         status, output, errors = end(start("print('trains')", "--join", endpoint, limits=limits))
     assert (status, output) == (0, "")
     assert "has ended" in errors
@@ -260,14 +260,14 @@ def test_spare_that_comes_after_the_end_of_its_job_ends_well(start: Start) -> No
 #: The limit on silence applies to the first coordinator alone, from when the test has stopped it.
 SILENT_ONLY_IF_STOPPED = """
 import asyncio, contextlib, os
-from outrider.launcher.coordinator_link import CoordinatorLink
-async def next_line(link, channel, plain=CoordinatorLink._next_line):
-    while not (os.path.exists("stopped") and link._layout.coordinator == "n0"):
+from outrider.launcher.transport import Upstream
+async def next_line(link, channel, plain=Upstream._next_line):
+    while not (os.path.exists("stopped") and link._state.layout.coordinator == "n0"):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(0.1):
                 return await channel.receive()
     return await plain(link, channel)
-CoordinatorLink._next_line = next_line
+Upstream._next_line = next_line
 """
 
 
@@ -282,8 +282,8 @@ def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spar
     """
     port = free_port()
     common = (f"--nnodes={2 + spares}", f"--spares={spares}", "--master-addr=127.0.0.1")
-    stalled = {"outrider.launcher.coordinator:RECONNECT_SECONDS": NEVER_SECONDS}
-    followers = {"outrider.launcher.coordinator_link:SILENT_SECONDS": 2.0}
+    stalled = {"outrider.launcher.membership:RECONNECT_SECONDS": NEVER_SECONDS}
+    followers = {"outrider.launcher.transport:SILENT_SECONDS": 2.0}
     launchers = []
     for number in range(2 + spares):
         own = (f"--master-port={port}", f"--node=n{number}", f"--node-rank={number}")

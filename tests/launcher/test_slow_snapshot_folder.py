@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from support.launchers import SECONDS
 
-from outrider.launcher import coordinator_link, node, supervisor_link
-from outrider.launcher.coordinator import JobPlan
+from outrider.launcher import node, snapshot_folder, supervisor_link, transport
+from outrider.launcher.job_plan import JobPlan
 from outrider.launcher.launch_plan import LaunchOptions
 
 
@@ -20,11 +20,11 @@ async def test_the_fence_of_an_attempt_is_raised_once(
 
     def raise_slowly(_root: str, _job: str, fence: int) -> SimpleNamespace:
         raised.append(fence)
-        time.sleep(5 * coordinator_link.TICK_SECONDS)
+        time.sleep(5 * transport.TICK_SECONDS)
         return SimpleNamespace(fence=fence)
 
-    monkeypatch.setattr(coordinator_link, "raise_fence", raise_slowly)
-    monkeypatch.setattr(coordinator_link, "FENCE_SECONDS", SECONDS)
+    monkeypatch.setattr(snapshot_folder, "raise_fence", raise_slowly)
+    monkeypatch.setattr(snapshot_folder, "FENCE_SECONDS", SECONDS)
     monkeypatch.setattr(supervisor_link, "LAST_SECONDS", SECONDS)
     options = LaunchOptions(
         plan=JobPlan(job="j"),

@@ -72,19 +72,22 @@ NODE_LIMITS = SDK_LIMITS | {
     "outrider.check_resume.starts": "_STRAGGLER_SECONDS",
     "outrider.launcher.agent_link": "ANSWER_SECONDS",
     "outrider.launcher.command": "START_SECONDS END_SECONDS",
-    "outrider.launcher.coordinator": (
-        "KILL_SECONDS ORDER_OF_NODES_SECONDS SILENT_SECONDS TAKEOVER_SECONDS JobPlan.order_seconds"
-    ),
-    "outrider.launcher.coordinator_link": (
-        "ANSWER_SECONDS CONNECT_SECONDS FENCE_SECONDS LAST_SECONDS SILENT_SECONDS TAKEOVER_SECONDS "
-        "TIMEOUT_SECONDS UNPROVEN_SECONDS"
-    ),
+    "outrider.launcher.coordinator": "KILL_SECONDS",
+    "outrider.launcher.election": "TAKEOVER_SECONDS",
+    "outrider.launcher.job_plan": "JobPlan.order_seconds",
     "outrider.launcher.job_secrets": "AGENT_SECONDS",
+    "outrider.launcher.membership": "SILENT_SECONDS TAKEOVER_SECONDS",
     "outrider.launcher.node": "INSPECT_SECONDS",
     "outrider.launcher.output": "CONSOLE_SECONDS PROMPT_SECONDS",
     "outrider.launcher.rank_memory": "STALLED_SECONDS",
+    "outrider.launcher.slot_placement": "ORDER_OF_NODES_SECONDS",
+    "outrider.launcher.snapshot_folder": "FENCE_SECONDS",
     "outrider.launcher.spare_requests": "WITHDRAW_SECONDS",
     "outrider.launcher.step_pauses": "PAUSE_SECONDS",
+    "outrider.launcher.transport": (
+        "ANSWER_SECONDS CONNECT_SECONDS LAST_SECONDS SILENT_SECONDS TIMEOUT_SECONDS "
+        "UNPROVEN_SECONDS"
+    ),
     "outrider.sdk.overhead": "FIRST_SECONDS",
     "outrider.system.site_commands": "SCONTROL_SECONDS",
 }
@@ -101,8 +104,8 @@ SITE_LIMITS = {
 #: A recovery needs these to expire. `held_limits` holds back each `SILENT_SECONDS`. After the rest,
 #: a process only tries again, or takes another way to the same snapshot.
 RECOVERY_LIMITS = {
-    "outrider.launcher.coordinator": "SILENT_SECONDS",
-    "outrider.launcher.coordinator_link": "SILENT_SECONDS ANSWER_SECONDS CONNECT_SECONDS",
+    "outrider.launcher.membership": "SILENT_SECONDS",
+    "outrider.launcher.transport": "SILENT_SECONDS ANSWER_SECONDS CONNECT_SECONDS",
     "outrider.sdk.settings": "Limits.patience_seconds",
 }
 #: For a site whose jobs are saved before each restart. Any other job would wait for this long.

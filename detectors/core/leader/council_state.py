@@ -12,7 +12,6 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct, field
 
-from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.scheduler_view import JobObject, ListedJob
 from outrider.incidents import (
     NO_START,
@@ -25,6 +24,7 @@ from outrider.incidents import (
 )
 from outrider.node_conditions import NodeCondition
 from outrider.recovery.failure_record import FailureRecord
+from outrider.recovery.restart_budget import FailureCount
 from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.signals import CheckOccasion
 

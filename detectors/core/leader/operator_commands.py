@@ -1,7 +1,6 @@
 """Record operators' commands as facts. The controllers then ask for what follows from them."""
 
 from detectors.core.cluster.state import JobState
-from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.incidents.causality import is_commanded
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController
@@ -16,6 +15,7 @@ from outrider.incidents import (
     nodes_to_remove,
     not_released,
 )
+from outrider.recovery.restart_budget import FailureCount
 from outrider.refusals import RefusalKind
 from outrider.signals import Subject
 

@@ -20,7 +20,6 @@ from detectors.core.leader.council_state import (
     NewestRestart,
     OrderedAction,
 )
-from detectors.core.leader.crash_loops import FailureCount
 from outrider.formats import check_format
 from outrider.incidents import (
     CONFIRMED,
@@ -32,6 +31,7 @@ from outrider.incidents import (
 from outrider.job_keys import by_key, job_key
 from outrider.protocol.wire import JsonObject
 from outrider.recovery.failure_record import FailureRecord
+from outrider.recovery.restart_budget import FailureCount
 from outrider.refusals import NEEDS_APPROVAL, ActionRefusal, RefusalKind, parse_refusal
 
 

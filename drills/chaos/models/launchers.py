@@ -12,7 +12,9 @@ from msgspec.structs import replace
 from drills.chaos.models.machines import Machine, ProcessModel, Program, TaskEnvironment
 from drills.chaos.models.training import AttemptKey, RankModel, TrainingModel
 from outrider.launcher.checkpoint_use import CheckpointEvidence
-from outrider.launcher.coordinator import SILENT_SECONDS, Coordinator, JobPlan, Phase
+from outrider.launcher.coordinator import Coordinator, Phase
+from outrider.launcher.job_plan import JobPlan
+from outrider.launcher.membership import SILENT_SECONDS
 from outrider.launcher.messages import (
     Checkpoints,
     Ended,
@@ -141,7 +143,7 @@ class LauncherGroup:
         self._request(coordinator.missing_nodes(self._now))
         if coordinator.phase is Phase.PREPARING:
             layout = coordinator.layout
-            lost = set(self._slots).difference(layout.slots, coordinator.sound_spares(self._now))
+            lost = set(self._slots).difference(layout.slots, coordinator.healthy_spares(self._now))
             self._request(lost)
             for node in self._requested.keys() - lost:
                 self._requested[node]()

@@ -94,16 +94,16 @@ def hold_launchers(module):
 
 
 def hold_coordinator(module):
-    @_around(module.CoordinatorLink, "_next_line")
+    @_around(module.Upstream, "_next_line")
     async def next_line(plain, link, channel):
         while True:
             try:
                 return await plain(link, channel)
             except TimeoutError:
-                is_late = link._clock.now() >= link._last_received_t + module.SILENT_SECONDS
-                if not is_late or is_down(link._layout.coordinator):
+                is_late = link._state.clock.now() >= link.heard_t + module.SILENT_SECONDS
+                if not is_late or is_down(link._state.layout.coordinator):
                     raise
-                link._last_received_t = link._clock.now()
+                link.heard_t = link._state.clock.now()
 
 
 #: Module -> what changes it when it is loaded.
@@ -112,6 +112,6 @@ CHANGES = {
     "collectors.storage": hold_mounts,
     "detectors.core.rules.hosts.heartbeats": hold_heartbeats,
     "detectors.core.rules.jobs.hang": hold_hangs,
-    "outrider.launcher.coordinator": hold_launchers,
-    "outrider.launcher.coordinator_link": hold_coordinator,
+    "outrider.launcher.membership": hold_launchers,
+    "outrider.launcher.transport": hold_coordinator,
 }

@@ -4,8 +4,8 @@ from typing import Final
 
 from detectors.core.cluster.state import FIRST_STEPS, JobState
 from detectors.core.leader.council_state import CouncilState
-from detectors.core.leader.crash_loops import AttemptSteps
 from detectors.core.leader.incidents.quorum import Quorum
+from outrider.recovery.restart_budget import AttemptSteps
 
 #: Runs whose slowest start is remembered.
 RUNS_MAX: Final = 256

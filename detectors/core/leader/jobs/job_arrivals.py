@@ -4,7 +4,6 @@ import heapq
 
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import JobRecord
-from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.nodes.node_controller import NodeController
@@ -17,6 +16,7 @@ from detectors.core.leader.scheduler_view import (
 )
 from outrider.incidents import Decision, Lifecycle, State
 from outrider.job_keys import name_of
+from outrider.recovery.restart_budget import FailureCount
 from outrider.signals import JobOwner, JobPayload, PhasePayload, Signal, SnapshotPayload
 
 

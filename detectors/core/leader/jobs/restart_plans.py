@@ -81,7 +81,7 @@ class RestartPlanner:
     def is_crash_loop(self, job: str) -> bool:
         """Return whether a job has used up its restarts."""
         limit = self._policy.crash_loop_attempts
-        return limit > 0 and self.failure_count(job) > limit + 1
+        return limit > 0 and not self._known.job(job).failures.allows_restart(limit + 1)
 
     def plan(
         self,

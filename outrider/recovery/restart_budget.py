@@ -1,7 +1,7 @@
-"""Detect crash loops by counting a job's consecutive failures; progress resets the count.
+"""Decide whether a job may restart again: count its consecutive failures without progress.
 
-A new snapshot is progress. Without one, as for a job with its own checkpoints, the steps decide
-(`outrider.recovery.progress`).
+The site and the launchers both use this budget, each with its own limit. A new snapshot is
+progress. Without one, as for a job with its own checkpoints, the steps decide.
 """
 
 from dataclasses import dataclass
@@ -9,12 +9,15 @@ from typing import Final
 
 import msgspec
 
-from outrider.recovery.progress import made_progress
-
+#: An attempt that makes steps for this long has made progress, seconds. Some jobs number them from
+#: 0 in each attempt, so a long time counts as well as a later step.
+TRAINING_SECONDS: Final = 600.0
 #: An attempt of which only the processes are visible has made progress after this long, seconds.
 RUNNING_SECONDS: Final = 3600.0
 #: Failures this close together in a job's steps are at the same step: reports are late. Seconds.
 SAME_STEP_SECONDS: Final = 5.0
+#: Two attempts whose durations differ by less than this share may have failed at the same step.
+SAME_DURATION_SHARE: Final = 0.1
 
 
 class FirstStep(msgspec.Struct, frozen=True, array_like=True):
@@ -27,7 +30,7 @@ class FirstStep(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class AttemptSteps:
-    """The first and the newest step that the witnesses have shown of an attempt, and when."""
+    """The first and the newest step that are known of an attempt, and when."""
 
     first_step: int
     first_t: float
@@ -44,6 +47,18 @@ class AttemptSteps:
         """By how many steps the newest one may differ from the step of a failure."""
         steps_a_second = (self.step - self.first_step) / max(self.seconds, 1.0)
         return 1 + steps_a_second * SAME_STEP_SECONDS
+
+
+@dataclass(frozen=True, slots=True)
+class UnnumberedSteps:
+    """An attempt that has trained without reporting step numbers. Its duration stands in for them.
+
+    Attributes:
+        previous_seconds: the duration of the attempt that failed before it; 0: none did.
+    """
+
+    seconds: float
+    previous_seconds: float = 0.0
 
 
 class FailureCount(msgspec.Struct, omit_defaults=True):
@@ -74,7 +89,11 @@ class FailureCount(msgspec.Struct, omit_defaults=True):
             self.first_step = FirstStep(attempt, step, now)
 
     def add_failure(
-        self, attempt: int, steps: AttemptSteps | None, committed: int, unseen_seconds: float
+        self,
+        attempt: int,
+        steps: AttemptSteps | UnnumberedSteps | None,
+        committed: int,
+        unseen_seconds: float,
     ) -> None:
         """Count the failure of an attempt, once: a second fault only amends its recovery.
 
@@ -87,6 +106,10 @@ class FailureCount(msgspec.Struct, omit_defaults=True):
             return
         if steps is None:
             has_progressed = self.first_step is None and unseen_seconds >= RUNNING_SECONDS
+        elif isinstance(steps, UnnumberedSteps):
+            difference = abs(steps.seconds - steps.previous_seconds)
+            is_same_step = difference <= SAME_DURATION_SHARE * steps.seconds
+            has_progressed = not is_same_step and steps.seconds >= TRAINING_SECONDS
         else:
             has_progressed = self._has_progressed(steps)
             self.failed_step = step = steps.step
@@ -96,12 +119,14 @@ class FailureCount(msgspec.Struct, omit_defaults=True):
         self.attempt = attempt
         self.failures = 1 if has_progressed else self.failures + 1
 
+    def allows_restart(self, restarts_max: int) -> bool:
+        """Return whether the last counted failure may be followed by a restart."""
+        return self.failures <= restarts_max
+
     def _has_progressed(self, steps: AttemptSteps) -> bool:
-        step = steps.step
         failed = self.failed_step
+        if failed is not None and abs(steps.step - failed) <= steps.uncertainty:
+            return False
         furthest = self.furthest_step
-        return made_progress(
-            steps.seconds,
-            failed_at_same_step=failed is not None and abs(step - failed) <= steps.uncertainty,
-            got_further=furthest is not None and step > furthest + steps.uncertainty,
-        )
+        got_further = furthest is not None and steps.step > furthest + steps.uncertainty
+        return got_further or steps.seconds >= TRAINING_SECONDS

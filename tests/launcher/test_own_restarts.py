@@ -2,7 +2,11 @@
 
 import pytest
 
-from outrider.launcher.restart_budget import Failure, has_progressed, why_restart_is_useless
+from outrider.launcher.job_plan import JobPlan
+from outrider.launcher.membership import Membership
+from outrider.launcher.messages import Layout
+from outrider.launcher.own_restarts import Failure, OwnRestarts, why_restart_is_useless
+from outrider.launcher.slot_placement import SlotPlacement
 
 MISSING = "ModuleNotFoundError: No module named 'flash_attn'"
 
@@ -24,7 +28,12 @@ def failure(ran_seconds=5.0, code=1, **fields):
     ],
 )
 def test_progress_is_ten_minutes_of_steps_that_end_at_another_time(last, before, expected):
-    assert has_progressed(last, before) is expected
+    plan, members = JobPlan(job="j"), Membership("j")
+    restarts = OwnRestarts(plan, members, SlotPlacement(plan, members, print), print)
+    if before is not None:
+        restarts.decide(before, Layout(attempt=1), 0.0)
+    verdict = restarts.decide(last, Layout(attempt=2, restarts=2), 0.0)
+    assert verdict.restarts == (1 if expected else 3)
 
 
 @pytest.mark.parametrize(
