@@ -9,10 +9,10 @@ import sys
 
 from alerts.registry import make_senders
 from detectors.ledger import make_ledger
+from outrider.base.errors import OutriderError
 from outrider.config.alerts import AlertsConfig
 from outrider.config.ledger import LedgerSection
 from outrider.config.site import SiteSection, read_config
-from outrider.errors import OutriderError
 
 
 async def target_names(config_path: str) -> list[str]:

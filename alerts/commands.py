@@ -26,23 +26,23 @@ from alerts.sender import Attempt, Sender
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Ledger, OutboxRow, RowState, StoredIncident
 from detectors.ledger.views import IncidentView, TargetView
-from detectors.operators.terminal_output import plain
 from detectors.witness.webhook_bodies import refused_body
-from outrider.cli.options import (
+from outrider.base.command_line.escapes import plain
+from outrider.base.command_line.options import (
     DEFAULT_CONFIG,
     config_option,
     require_config,
     subcommand_config_option,
     user_name,
 )
-from outrider.cli.terminal import Terminal
+from outrider.base.command_line.terminal import Terminal
+from outrider.base.errors import InputError
+from outrider.base.shell_commands import outrider_command
+from outrider.base.units import rfc3339_text
 from outrider.config.alerts import AlertsConfig
 from outrider.config.ledger import LedgerSection
 from outrider.config.site import SiteSection, read_config
-from outrider.errors import InputError
-from outrider.shell_commands import outrider_command
 from outrider.signals import Subject
-from outrider.units import rfc3339_text
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON lines.")
 reason_option = click.option("--reason", default="", help="Why; recorded in the audit log.")

@@ -50,23 +50,23 @@ from detectors.witness.fleet_file import POLL_SECONDS as FLEET_POLL_SECONDS
 from detectors.witness.fleet_file import FleetFile
 from detectors.witness.status.service_reports import DELIVERER, ServiceReporter
 from outrider import __version__
+from outrider.base.errors import InputError, OutriderError
+from outrider.base.shell_commands import outrider_command
+from outrider.base.system.addresses import is_loopback
+from outrider.base.system.tls import ReloadingContext, certificate_metrics, server_context
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, read_config, site_policy
 from outrider.config.witness import WitnessSection
-from outrider.errors import InputError, OutriderError
-from outrider.fleet import leaf_of
-from outrider.incident_alerts import ALERT_CHANGED
 from outrider.incidents import ResultDetail
-from outrider.job_keys import job_key
-from outrider.metrics import METRICS
-from outrider.node_conditions import Removal
+from outrider.incidents.alerts import ALERT_CHANGED
+from outrider.model.fleet import leaf_of
+from outrider.model.job_keys import job_key
+from outrider.model.metrics import METRICS
+from outrider.model.node_conditions import Removal
 from outrider.protocol.wire import UNREADABLE
-from outrider.shell_commands import outrider_command
-from outrider.system.addresses import is_loopback
-from outrider.system.tls import ReloadingContext, certificate_metrics, server_context
 
 #: Types that touch jobs or nodes. Releases are operators' own commands; the others change nothing.
 PAUSED_TYPES: Final = frozenset(

@@ -12,7 +12,7 @@ from typing import Final
 from alerts.audit import audit_entry
 from detectors.ledger.incident_record import iso
 from detectors.ledger.protocol import CommandOrigin, Control, Ledger, encode_body
-from outrider.cli.options import user_name
+from outrider.base.command_line.options import user_name
 
 #: Kind of the ledger's control records for disabled targets.
 CONTROL_KIND: Final = "target_gone"

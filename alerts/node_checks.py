@@ -13,10 +13,10 @@ from alerts.schedulers.witness_client import Report
 from detectors.core.leader.council_state import NodeCheck
 from detectors.ledger.protocol import Ledger, LedgerError
 from detectors.ledger.views import read_leader_state
+from outrider.base.system.site_commands import CommandResult, run_command, unsafe_value
 from outrider.config.alerts import SpareCheck
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.signals import CheckOccasion, NodeCheckResult, Signal
-from outrider.system.site_commands import CommandResult, run_command, unsafe_value
 
 POLL_SECONDS: Final = 1.0
 #: A result is sent again after this time if the council still wants the test, seconds.

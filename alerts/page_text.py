@@ -13,16 +13,16 @@ from msgspec.structs import replace
 
 from alerts.redact import Redactor
 from detectors.ledger.views import DeliveryView, HistoryLine, IncidentView
+from outrider.base.hostlist import compress
+from outrider.base.shell_commands import COMMAND_IN_TEXT, outrider_command
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
-from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import ResultDetail
-from outrider.node_conditions import batch_host_advice
-from outrider.order_failures import OrderFailure, fails_as
-from outrider.outage_text import full_text, headline, idle_gpus, restart_advice
-from outrider.parsers.text.hostlist import compress
-from outrider.refusals import RefusalKind
-from outrider.shell_commands import COMMAND_IN_TEXT, outrider_command
+from outrider.incidents.alerts import IncidentAlert
+from outrider.incidents.order_failures import OrderFailure, fails_as
+from outrider.incidents.outage_text import full_text, headline, idle_gpus, restart_advice
+from outrider.model.node_conditions import batch_host_advice
+from outrider.model.refusals import RefusalKind
 from outrider.signals import Subject
 
 #: Pieces of evidence in a page; the console and the export have all of them.

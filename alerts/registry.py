@@ -13,8 +13,8 @@ from alerts.schedulers.base import SchedulerSender
 from alerts.schedulers.witness_client import Report
 from alerts.sender import Sender, SenderContext
 from detectors.ledger.protocol import Ledger
+from outrider.base.errors import InputError
 from outrider.config.alerts import AlertsConfig
-from outrider.errors import InputError
 
 #: Groups of entry points.
 TARGETS: Final = "outrider.targets"

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from outrider.errors import InputError
-from outrider.user_text import decode
+from outrider.base.errors import InputError
+from outrider.base.user_text import decode
 
 
 def read_token(path: str) -> str:

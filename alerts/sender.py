@@ -13,9 +13,9 @@ import structlog
 from alerts.page_text import WorkByNode
 from detectors.ledger.protocol import Ledger, OutboxRow
 from detectors.ledger.views import IncidentView
+from outrider.base.system.tls import client_context, system_context
 from outrider.config.alerts import AlertsConfig
 from outrider.incidents import ResultDetail
-from outrider.system.tls import client_context, system_context
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,8 +7,9 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from outrider.base.json_types import JsonObject
 from outrider.incidents import Replace, Resume
-from outrider.protocol.wire import JsonObject, Placement
+from outrider.protocol.wire import Placement
 from outrider.signals import Subject
 
 WebhookType = Literal[

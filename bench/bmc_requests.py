@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from detectors.witness.sources.bmc_parts import BmcParts
-from outrider.system.clock import ManualClock
+from outrider.base.system.clock import ManualClock
 
 
 class Mockup:

@@ -16,7 +16,7 @@ from detectors.core.cluster.topology import Part, Topology
 from detectors.core.rules.analysis.common_cause import common_causes
 from detectors.core.witness.engine import Engine
 from outrider.config.policy import Policy
-from outrider.fleet import Cable, Fleet, Job, Node
+from outrider.model.fleet import Cable, Fleet, Job, Node
 from outrider.signals import Signal
 
 WITNESSES = ("w1", "w2", "w3")

@@ -29,8 +29,8 @@ LIBRARY = """
 CLIENTS = {
     "pod_api": """
 import ssl, types
-from outrider.system import pod_api
-from outrider.system.kubernetes import Listing
+from outrider.base.system import pod_api
+from outrider.base.system.kubernetes import Listing
 pod_api._address = lambda: URL
 class Account:
     def __truediv__(self, name): return types.SimpleNamespace(read_text=lambda **_: "token")

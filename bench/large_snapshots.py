@@ -28,9 +28,9 @@ from collectors.agent.copies.partner import PartnerSettings
 from collectors.agent.copies.partner_copies import CopyReceiver
 from collectors.agent.copies.partner_sender import CopySender
 from outrider.protocol import area
-from outrider.protocol.copy_wire import receive_into
 from outrider.snapshots import writer
 from outrider.snapshots.commit_watch import CommitWatch
+from outrider.snapshots.copy_wire import receive_into
 from outrider.snapshots.layout import entry_name, shard_name, step_name
 from outrider.snapshots.manifest import to_json
 from outrider.snapshots.publish import SnapshotSpec, try_complete

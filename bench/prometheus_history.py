@@ -19,9 +19,9 @@ from collections import Counter
 from pathlib import Path
 
 from detectors.witness.sources.prometheus_watch import PrometheusWatch
+from outrider.base.system.clock import ManualClock
 from outrider.config.prometheus import PrometheusSection
-from outrider.fleet import Fleet, Node
-from outrider.system.clock import ManualClock
+from outrider.model.fleet import Fleet, Node
 from testbed.prometheus_history.site import HOUR, Site, prometheus
 
 #: Run by a small process, because a child's peak of memory begins at the size of its parent.

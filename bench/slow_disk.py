@@ -19,7 +19,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from outrider.system.linux import unshare_mounts
+from outrider.base.system.linux import unshare_mounts
 
 KILLED_IN_STEP = 8
 THROTTLE = Path("/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device")

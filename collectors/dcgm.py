@@ -23,10 +23,10 @@ from collectors.runtime.types import (
     Outcome,
     Readings,
 )
+from outrider.base.pci_addresses import normal_pci
 from outrider.config.collectors import CollectorsSection
 from outrider.parsers.scrapes.dcgm import REASONS, GpuLabels, gpu_labels, gpu_measure
 from outrider.parsers.scrapes.exposition import BadSampleError, ExpositionReader
-from outrider.pci_addresses import normal_pci
 from outrider.signals import Signal, SignalData
 
 #: The exporter refreshes its values every 30 s by default, and answers within about 10 ms.

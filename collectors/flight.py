@@ -32,12 +32,12 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
-from outrider.errors import InputError
+from outrider.base.errors import InputError
+from outrider.base.rank_environment import DUMP_FILES, DUMP_PIPE, dump_prefix
+from outrider.base.system.safe_paths import open_users_file, open_users_pipe
 from outrider.parsers.dumps.flight import RankDump, make_dump, read_json, read_pickle
 from outrider.parsers.dumps.flight_progress import summarize
-from outrider.rank_environment import DUMP_FILES, DUMP_PIPE, dump_prefix
 from outrider.signals import Signal
-from outrider.system.safe_paths import open_users_file, open_users_pipe
 
 LIST_SECONDS = 1.0
 #: A dump of 2,000 entries with stacks has some MB.

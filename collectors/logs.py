@@ -32,6 +32,8 @@ from collectors.runtime.types import (
     RateLimiter,
     Readings,
 )
+from outrider.base.system.nesting import load_json
+from outrider.base.system.safe_paths import open_users_file
 from outrider.catalogue.codes import messages_of
 from outrider.config.collectors import CollectorsSection, LogEntry
 from outrider.parsers.text.prefixes import YEAR_UNKNOWN
@@ -43,8 +45,6 @@ from outrider.parsers.training.scanner import Scanner, to_signal
 from outrider.parsers.training.trailing_errors import TrailingErrorFinder
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, as_metric_value
-from outrider.system.nesting import load_json
-from outrider.system.safe_paths import open_users_file
 
 CHECK_SECONDS = 1.0
 #: Files followed; a node has tens of ranks, each with a handful.

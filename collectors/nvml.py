@@ -30,8 +30,8 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
+from outrider.base.pci_addresses import normal_pci
 from outrider.parsers.scrapes.dcgm import REASONS
-from outrider.pci_addresses import normal_pci
 from outrider.signals import Signal
 
 #: `NVML_NVLINK_MAX_LINKS`. The reading ends at the first link that a GPU does not have.

@@ -38,7 +38,7 @@ from collectors.runtime.types import (
     Outcome,
     Readings,
 )
-from outrider.hardware_states import is_interface_up, is_port, is_rdma_up
+from outrider.parsers.hardware_states import is_interface_up, is_port, is_rdma_up
 from outrider.parsers.scrapes.ports import counter_measure
 from outrider.signals import Signal
 

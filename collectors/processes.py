@@ -43,9 +43,8 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
-from outrider.job_keys import job_key, may_be_same
-from outrider.parsers.text.hostlist import expand
-from outrider.rank_environment import (
+from outrider.base.hostlist import expand
+from outrider.base.rank_environment import (
     OWNER_VARIABLES,
     RANK_VARIABLES,
     RUN_DIR,
@@ -53,8 +52,9 @@ from outrider.rank_environment import (
     owner_of,
     world_of,
 )
+from outrider.base.system.linux import pidfd_open
+from outrider.model.job_keys import job_key, may_be_same
 from outrider.signals import Signal
-from outrider.system.linux import pidfd_open
 
 _OUTRIDER_RUN = re.compile(r"(?:^|[/\0])outrider(?:\.cli\.shell)?\0run\0")
 #: Variables that identify a rank and its job.

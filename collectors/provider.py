@@ -23,11 +23,11 @@ from collectors.runtime.types import (
     Outcome,
     Readings,
 )
-from outrider.config.collectors import CollectorsSection
-from outrider.protocol.wire import JsonObject
-from outrider.system.nesting import (
+from outrider.base.json_types import JsonObject
+from outrider.base.system.nesting import (
     load_json,
 )
+from outrider.config.collectors import CollectorsSection
 
 POLL_SECONDS = 5.0
 FETCH_SECONDS = 4.0

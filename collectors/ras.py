@@ -28,8 +28,8 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
+from outrider.base.rank_environment import RAS_ADDRESS
 from outrider.parsers.tools.ras import RasPoll, RasRank, parse_ras
-from outrider.rank_environment import RAS_ADDRESS
 from outrider.signals import Signal, SignalData
 
 #: RAS gives up on silent processes after 10 s, and answers then.

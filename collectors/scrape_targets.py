@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from outrider.cli.options import config_option, require_config
-from outrider.system.atomic_files import replace_file
+from outrider.base.command_line.options import config_option, require_config
+from outrider.base.system.atomic_files import replace_file
 
 #: Label that makes Prometheus scrape by HTTPS. Its own `tls_config` names the trusted authority.
 HTTPS = {"__scheme__": "https"}
@@ -25,12 +25,12 @@ def targets(config: Path | None, folder: Path) -> int:
 
     The targets come from [fleet], [witness] and [alerts].
     """
+    from outrider.base.errors import InputError
     from outrider.config.agent import AgentSection
     from outrider.config.alerts import AlertsConfig
     from outrider.config.fleet import FleetSection
     from outrider.config.site import SiteSection, read_config
     from outrider.config.witness import WitnessSection
-    from outrider.errors import InputError
 
     read = read_config(require_config(config))
     site = read.get(SiteSection).name
@@ -62,7 +62,7 @@ def agent_targets(fleet: FleetSection, agent: AgentSection, site: str) -> list[d
 
     Empty if the agents' metrics endpoint is switched off.
     """
-    from outrider.fleet import leaf_of
+    from outrider.model.fleet import leaf_of
 
     entries: list[dict[str, object]] = []
     for node in fleet.nodes if agent.metrics_port else ():

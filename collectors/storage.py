@@ -35,7 +35,7 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.config.collectors import CollectorsSection, MountEntry
-from outrider.hardware_states import TIMED_OUT, mount_outcome
+from outrider.parsers.hardware_states import TIMED_OUT, mount_outcome
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal
 

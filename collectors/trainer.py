@@ -25,10 +25,10 @@ from collectors.runtime.types import (
     Outcome,
     Readings,
 )
+from outrider.base.system.safe_paths import open_users_file
 from outrider.config.collectors import CollectorsSection
 from outrider.parsers.scrapes.exposition import BadSampleError, ExpositionReader
 from outrider.signals import Signal
-from outrider.system.safe_paths import open_users_file
 
 READ_SECONDS = 2.0
 FETCH_SECONDS = 4.0

@@ -46,7 +46,7 @@ from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, read_config
 from outrider.config.witness import WitnessSection
-from outrider.coverage import COLLECTOR_REPORT, COLLECTORS
+from outrider.model.coverage import COLLECTOR_REPORT, COLLECTORS
 from outrider.protocol.wire import (
     signal_id,
 )

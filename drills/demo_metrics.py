@@ -17,7 +17,7 @@ from aiohttp import web
 from collectors.agent.base.metrics import MetricFamily, MetricsExposition, metric_family
 from collectors.agent.jobs.job_metrics import JobMetrics
 from outrider import __version__
-from outrider.coverage import COLLECTORS
+from outrider.model.coverage import COLLECTORS
 from outrider.parsers.scrapes.dcgm import field_names
 
 #: The name of a metric without `outrider_`, its labels, and its value.

@@ -11,12 +11,12 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from outrider.job_keys import job_key
-from outrider.rank_environment import OWNER_CHARS_MAX
-from outrider.restart_phases import RestartPhases
-from outrider.system.nesting import (
+from outrider.base.rank_environment import OWNER_CHARS_MAX
+from outrider.base.system.nesting import (
     check_depth,
 )
+from outrider.model.job_keys import job_key
+from outrider.model.restart_phases import RestartPhases
 
 Layer = Literal["hardware", "communication", "application", "operator"]
 

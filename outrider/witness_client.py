@@ -11,8 +11,8 @@ import ssl
 from collections.abc import Mapping
 from typing import Final
 
+from outrider.base.errors import InputError
 from outrider.config.witness import Member
-from outrider.errors import InputError
 from outrider.protocol.wire import FORMAT_HEADER, UNREADABLE
 
 #: What a request, or the decoding of its answer, may raise.

@@ -33,17 +33,17 @@ from detectors.witness.api.server import Access, HttpRoutes, Role, serve
 from detectors.witness.status.metrics import Histograms, Metrics
 from detectors.witness.status.recent_state import RecentState
 from drills.harness.ports import free_port
+from outrider.base.system.clock import SystemClock
 from outrider.config.console import ConsoleSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection
 from outrider.config.witness import Member, WitnessSection
-from outrider.fleet import Fleet, Job, Node
-from outrider.refusals import parse_refusal
+from outrider.model.fleet import Fleet, Job, Node
+from outrider.model.refusals import parse_refusal
+from outrider.model.site_health import SiteHealth
 from outrider.signals import Signal
-from outrider.site_health import SiteHealth
-from outrider.system.clock import SystemClock
 from testbed.stored_incidents import incident_write
 
 VIEWER, OPERATOR, AGENT = "5e" * 16, "0f" * 16, "a9" * 16

@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from outrider.check_nodes.criteria import Criteria
-from outrider.check_nodes.ports import PORTS_FACT, encode_ports
-from outrider.check_nodes.procedure import CheckStep, Procedure
-from outrider.check_nodes.records import (
+from outrider.cli.check_nodes.criteria import Criteria
+from outrider.cli.check_nodes.ports import PORTS_FACT, encode_ports
+from outrider.cli.check_nodes.procedure import CheckStep, Procedure
+from outrider.cli.check_nodes.records import (
     CheckVerdict,
     Describe,
     Inventory,

@@ -84,9 +84,9 @@ AREAS = {
     "budgets": Area(
         (
             "outrider.launcher.own_restarts:why_restart_is_useless",
-            "outrider.recovery.restart_budget",
+            "outrider.model.recovery.restart_budget",
             "outrider.snapshots.copy_intervals",
-            "outrider.token_bucket",
+            "outrider.base.token_bucket",
         ),
         (
             "launcher/test_own_restarts.py",
@@ -106,7 +106,7 @@ AREAS = {
         ("sdk/test_loader_positions.py", "sdk/test_resharding.py", "sdk/test_fixed_size.py"),
     ),
     "coverage": Area(
-        ("outrider.coverage", "detectors.witness.status.fleet_coverage"),
+        ("outrider.model.coverage", "detectors.witness.status.fleet_coverage"),
         ("witness/test_coverage.py",),
     ),
     "plans": Area(("detectors.core.leader.jobs.restart_plans",), ("core/test_restart_plans.py",)),

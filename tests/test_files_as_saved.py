@@ -11,13 +11,13 @@ import pytest
 
 from alerts.secret_files import read_lines
 from detectors.inspect.history.accounting import Accounting
+from outrider.base.errors import InputError
+from outrider.base.host_names import HostNames
+from outrider.base.time_spans import moment
+from outrider.base.user_text import log_encoding
 from outrider.cli.shell import main
-from outrider.errors import InputError
-from outrider.host_names import HostNames
+from outrider.cli.topology.sources import read_source
 from outrider.parsers.training.loss_history import read_histories
-from outrider.time_spans import moment
-from outrider.topology.sources import read_source
-from outrider.user_text import log_encoding
 
 XID = "NVRM: Xid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus."
 SAVED = {

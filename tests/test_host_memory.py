@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from outrider.system.host_memory import free_bytes, is_in_memory
+from outrider.base.system.host_memory import free_bytes, is_in_memory
 
 V2 = ("cgroup2 cgroup2 rw", "0::", "memory.max", "memory.current", "inactive_file")
 V1 = (

@@ -10,7 +10,7 @@ from detectors.witness.local_state.state_folder import mark_format
 from outrider.config.loader import ConfigError
 from outrider.config.security import read_credentials
 from outrider.config.site import SiteSection, read_config
-from outrider.formats import LaterFormatError, marked_format
+from outrider.model.formats import LaterFormatError, marked_format
 from outrider.protocol.credentials import issue_credential
 from outrider.snapshots.digest import seal
 from outrider.snapshots.errors import RestoreError

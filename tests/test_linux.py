@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from outrider.system import linux
+from outrider.base.system import linux
 
 
 def test_a_sealed_memory_file_keeps_its_size():

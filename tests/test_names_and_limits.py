@@ -11,9 +11,9 @@ from click.testing import CliRunner
 from alerts.rules.alertmanager_config import write_rule_files
 from alerts.rules.yaml import dump
 from detectors.replay.command import explain_incident, replay
+from outrider.base.errors import InputError
+from outrider.cli.topology.command import topology
 from outrider.config.policy import PolicySection, ScopeRule
-from outrider.errors import InputError
-from outrider.topology.command import topology
 
 RECEIVER = '[[alerts.receivers]]\nname = "a"\nwebhook_url = "http://127.0.0.1:1/"\n'
 

@@ -72,7 +72,7 @@ def test_tree_contains_no_path_of_a_developers_machine() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["signals", "incidents", "fleet", "catalogue", "config", "protocol.wire"]
+    "name", ["signals", "incidents", "model.fleet", "catalogue", "config", "protocol.wire"]
 )
 def test_public_modules_can_be_imported_first(name) -> None:
     done = subprocess.run(

@@ -1,6 +1,6 @@
 """The token bucket behind all rate limits."""
 
-from outrider.token_bucket import TokenBucket
+from outrider.base.token_bucket import TokenBucket
 
 
 def test_a_burst_passes_at_once_and_then_the_rate_holds():

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from outrider.units import date_text, duration_text, rfc3339_text, size_text, utc_text
+from outrider.base.units import date_text, duration_text, rfc3339_text, size_text, utc_text
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from outrider.system.tls import verifying_context
+from outrider.base.system.tls import verifying_context
 
 _EC = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 _CONFIG = """[ca]

@@ -12,12 +12,12 @@ from typing import Final
 from alerts.rules.prometheus import WATCHDOG, rule_file, unit_tests
 from alerts.rules.yaml import dump
 from outrider import __version__
+from outrider.base.errors import InputError
+from outrider.base.json_types import JsonObject
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig, Receiver
 from outrider.config.site import SiteSection, read_config
-from outrider.errors import InputError
-from outrider.protocol.wire import JsonObject
-from outrider.site_health import unreached_problem
+from outrider.model.site_health import unreached_problem
 
 RULES: Final = "outrider.rules.yml"
 TESTS: Final = "outrider.rules.test.yml"

@@ -13,19 +13,19 @@ from typing import Final
 from alerts.page_text import alert_level, alert_name
 from alerts.rules.recording import RECORDING, SLOW_INTERVAL, SLOW_RECORDING
 from detectors.prometheus.labels import one_of
-from outrider.catalogue import FAULTS, FaultClass
-from outrider.catalogue.own_alerts import OWN_ALERTS
-from outrider.config.alerts import AlertsConfig
-from outrider.config.site import SiteSection
-from outrider.metrics import ALERT_LABELS, TENANT_LABELS
-from outrider.protocol.wire import JsonObject
-from outrider.shell_commands import outrider_command
-from outrider.system.tls import (
+from outrider.base.json_types import JsonObject
+from outrider.base.shell_commands import outrider_command
+from outrider.base.system.tls import (
     EXPIRY_CRITICAL_SECONDS,
     EXPIRY_CRITICAL_SHARE,
     EXPIRY_WARNING_SECONDS,
     EXPIRY_WARNING_SHARE,
 )
+from outrider.catalogue import FAULTS, FaultClass
+from outrider.catalogue.own_alerts import OWN_ALERTS
+from outrider.config.alerts import AlertsConfig
+from outrider.config.site import SiteSection
+from outrider.model.metrics import ALERT_LABELS, TENANT_LABELS
 
 #: How long an incident of severity `info` must be open. No one is notified of it directly.
 INFO_FOR: Final = "5m"

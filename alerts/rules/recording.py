@@ -42,8 +42,8 @@ def event_increase(selector: str, window: str) -> str:
 
 _PORTS: Final = f'counter=~"{PORT_ERRORS}|{PORT_RETRIES}|{PORT_WAITS}"'
 
-#: Name, expression; over metrics of `outrider.metrics` and `up`. Evaluated at every interval: they
-#: have few series, or operators wait for them.
+#: Name, expression; over metrics of `outrider.model.metrics` and `up`. Evaluated at every interval:
+#: they have few series, or operators wait for them.
 RECORDING: Final[tuple[tuple[str, str], ...]] = (
     (
         "fault:outrider_incident_open:sum",

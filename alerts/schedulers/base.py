@@ -20,10 +20,10 @@ from alerts.sender import Attempt
 from alerts.webhook_schema import Data, Message, read_message
 from detectors.core.leader.scheduler_view import JobObject, ListedJob, ScheduledJob
 from detectors.ledger.protocol import OutboxRow
+from outrider.base.errors import InputError
 from outrider.config.alerts import SpareCheck
-from outrider.errors import InputError
 from outrider.incidents import ResultDetail
-from outrider.order_failures import JOB_COMPLETED
+from outrider.incidents.order_failures import JOB_COMPLETED
 from outrider.protocol.wire import UNREADABLE
 
 #: Webhook types that a scheduler handles.

@@ -14,8 +14,8 @@ from alerts.schedulers.base import EventRecorder, SchedulerError, SchedulerEvent
 from alerts.sender import Attempt
 from alerts.webhook_schema import read_message
 from detectors.ledger.protocol import Ledger, LedgerError, OutboxRow
-from outrider.errors import InputError
-from outrider.job_keys import job_key
+from outrider.base.errors import InputError
+from outrider.model.job_keys import job_key
 
 #: Events that wait; more are dropped.
 WAITING_MAX: Final = 4096

@@ -37,10 +37,10 @@ from alerts.schedulers.ranks import (
     write_map,
 )
 from alerts.webhook_schema import Data
+from outrider.base.system.site_commands import fill, run_command
 from outrider.config.targets import HostsTarget
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.site_commands import fill, run_command
 
 #: Commands that run at once.
 PARALLEL: Final = 32

@@ -16,9 +16,8 @@ import aiohttp
 from alerts.schedulers.base import SchedulerError
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text, retry_after_seconds
-from outrider.config.targets import KubernetesTarget
-from outrider.protocol.wire import JsonObject
-from outrider.system.kubernetes import (
+from outrider.base.json_types import JsonObject
+from outrider.base.system.kubernetes import (
     LIST_CHUNKS_MAX,
     LIST_LIMIT,
     Listing,
@@ -26,9 +25,10 @@ from outrider.system.kubernetes import (
     address_in_pod,
     decode_object,
 )
-from outrider.system.nesting import (
+from outrider.base.system.nesting import (
     load_json,
 )
+from outrider.config.targets import KubernetesTarget
 
 __all__ = ["LIST_CHUNKS_MAX", "LIST_LIMIT", "Conflict", "Expired", "KubeApi", "Missing"]
 

@@ -7,8 +7,8 @@ from typing import Final
 from alerts.schedulers.base import SchedulerEvent
 from alerts.schedulers.kube_api import Conflict, KubeApi
 from detectors.core.leader.scheduler_view import JobObject
+from outrider.base.units import rfc3339_text
 from outrider.incidents import short_hash
-from outrider.units import rfc3339_text
 
 COMPONENT: Final = "outrider"
 _MESSAGE_MAX: Final = 1024

@@ -13,7 +13,7 @@ from typing import Final
 from alerts.schedulers.base import TimedOrder
 from alerts.schedulers.kube_objects import FENCE, Owner
 from alerts.webhook_schema import Data
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 
 #: Label of a JobSet's pods with its uid.
 _JOBSET_UID: Final = "jobset.sigs.k8s.io/jobset-uid"

@@ -20,7 +20,7 @@ from alerts.schedulers.kube_owners import SUSPENDABLE
 from alerts.schedulers.kube_pods import JobPods
 from alerts.schedulers.kube_states import SUSPENDED
 from detectors.core.leader.scheduler_view import JobObject
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 
 #: Submissions whose objects are remembered. The leader's state has those of all its jobs.
 KNOWN_MAX: Final = 32768

@@ -13,8 +13,8 @@ from alerts.schedulers.drain_reason import reason_text
 from alerts.schedulers.kube_api import KubeApi, Missing
 from alerts.schedulers.kube_objects import FENCE, INCIDENT, REASON, read_number
 from alerts.webhook_schema import Data
-from outrider.protocol.wire import JsonObject
-from outrider.units import rfc3339_text
+from outrider.base.json_types import JsonObject
+from outrider.base.units import rfc3339_text
 
 TAINT: Final = "outrider.dev/quarantined"
 CONDITION: Final = "OutriderHealthy"

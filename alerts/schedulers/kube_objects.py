@@ -20,7 +20,7 @@ from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.ranks import make_map, safe_name
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import JobObject
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 
 FENCE: Final = "outrider.dev/fence"
 INCIDENT: Final = "outrider.dev/incident"

@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_objects import JOB, JOBSET, PYTORCH_JOB, TRAIN_JOB, VOLCANO_JOB, Owner
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 
 #: The kinds that can be suspended, and their names in paths.
 SUSPENDABLE: Final = {

@@ -19,8 +19,8 @@ from alerts.schedulers.kube_states import (
     why_not_admitted,
     why_waiting,
 )
-from outrider.protocol.wire import JsonObject
-from outrider.units import rfc3339_text
+from outrider.base.json_types import JsonObject
+from outrider.base.units import rfc3339_text
 
 #: How long pods may take to end, seconds; then the call fails and the next attempt continues.
 POD_END_SECONDS: Final = 60.0

@@ -9,7 +9,7 @@ import textwrap
 from typing import Final
 
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerState
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 
 #: Label of a job while Outrider has suspended it, with its name: it has no pods to be found by.
 SUSPENDED: Final = "outrider.dev/suspended"

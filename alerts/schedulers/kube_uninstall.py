@@ -10,8 +10,8 @@ from typing import Final
 
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kubernetes import KubernetesScheduler
+from outrider.base.errors import InputError
 from outrider.config.targets import KubernetesTarget
-from outrider.errors import InputError
 
 CA_FILE: Final = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
 

@@ -17,7 +17,7 @@ from alerts.schedulers.kube_objects import Owners, controller_of
 from alerts.schedulers.kube_states import has_crashed, is_live, pod_phase, why_waiting
 from detectors.core.leader.scheduler_view import JobObject, ListedJob, ListedState, ScheduledJob
 from detectors.witness.api.pod_jobs import job_of
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 
 #: How long a watch stays open to deliver what has happened since the last one, seconds.
 WATCH_SECONDS: Final = 2.0

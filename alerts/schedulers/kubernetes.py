@@ -75,10 +75,10 @@ from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import JobObject, ListedJob, ScheduledJob, SchedulerState
 from detectors.witness.api.pod_jobs import pod_collections
+from outrider.base.json_types import JsonObject
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
-from outrider.job_keys import id_of, name_of
-from outrider.protocol.wire import JsonObject
+from outrider.model.job_keys import id_of, name_of
 
 #: Creation time of the newest pod of the attempt that is being ended.
 UP_TO: Final = "outrider.dev/ended-up-to"

@@ -13,7 +13,7 @@ from typing import Final
 from alerts.schedulers.base import SchedulerError, not_yet
 from alerts.schedulers.kube_api import KubeApi, Missing
 from alerts.schedulers.kube_objects import Owner, Owners
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 
 GROUP: Final = "kueue.x-k8s.io"
 #: Label of a job that Kueue manages.

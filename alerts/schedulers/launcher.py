@@ -19,11 +19,11 @@ from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import Ledger, OrderTo, OutboxRow
 from detectors.ledger.views import read_leader_state
 from detectors.witness.leading.snapshot_waits import job_of_row
+from outrider.base.rank_environment import start_of_attempt
 from outrider.config.alerts import SpareCheck
 from outrider.incidents import NO_START, ResultDetail
-from outrider.job_keys import job_key
+from outrider.model.job_keys import job_key
 from outrider.protocol.wire import UNREADABLE, Order, Placement
-from outrider.rank_environment import start_of_attempt
 from outrider.signals import JobPayload, validate
 
 RESTART: Final = "job.restart.requested"

@@ -15,7 +15,7 @@ from detectors.core.leader.scheduler_view import (
     without_record,
 )
 from detectors.ledger.views import CouncilView
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 #: A job that does not run gets a record while its group has fewer. So a long queue hides neither
 #: failed jobs nor those that need a warning.

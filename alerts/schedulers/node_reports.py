@@ -24,10 +24,10 @@ from alerts.schedulers.kube_api import KubeApi
 from alerts.schedulers.kube_events import COMPONENT
 from alerts.schedulers.slurm_api import make_api
 from alerts.schedulers.witness_client import Report
+from outrider.base.errors import InputError
+from outrider.base.json_types import JsonObject
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import KubernetesTarget, SlurmTarget
-from outrider.errors import InputError
-from outrider.protocol.wire import JsonObject
 from outrider.signals import Signal
 
 #: Events of nodes are in this namespace.

@@ -20,10 +20,10 @@ import msgspec
 
 from alerts.schedulers.base import SchedulerError
 from alerts.webhook_schema import Data
+from outrider.base.rank_environment import start_environment
+from outrider.base.system.atomic_files import replace_file
 from outrider.incidents import Replace
 from outrider.protocol.wire import UNREADABLE
-from outrider.rank_environment import start_environment
-from outrider.system.atomic_files import replace_file
 
 
 class UnwritableError(SchedulerError):

@@ -67,7 +67,7 @@ from detectors.core.leader.scheduler_view import LISTED_ENDS, ListedJob, Schedul
 from outrider.catalogue import FAULTS
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
-from outrider.job_keys import id_of, job_id_of, name_of, spare_of
+from outrider.model.job_keys import id_of, job_id_of, name_of, spare_of
 
 #: How long steps on healthy nodes may take to end, seconds. After that, silent nodes are set
 #: DOWN, so that the job can leave them.

@@ -25,12 +25,12 @@ from alerts.schedulers.slurm_states import ENDED, FAILED_STARTS, RUNNING, end_re
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from detectors.core.leader.scheduler_view import ListedState
-from outrider.config.targets import SlurmTarget
-from outrider.parsers.text.hostlist import expand
-from outrider.protocol.wire import JsonObject
-from outrider.system.nesting import (
+from outrider.base.hostlist import expand
+from outrider.base.json_types import JsonObject
+from outrider.base.system.nesting import (
     load_json,
 )
+from outrider.config.targets import SlurmTarget
 
 #: Text in scontrol's errors -> (code, a later attempt may succeed).
 _ERRORS: Final = (

@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from outrider.token_bucket import TokenBucket
+from outrider.base.token_bucket import TokenBucket
 
 #: Part of the bucket that polls leave to orders, so that a drain never waits behind them.
 ORDERS_SHARE: Final = 0.6

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data
+from outrider.base.hostlist import compress
+from outrider.base.system.site_commands import fill, run_command, unsafe_value
 from outrider.config.alerts import SpareCheck
 from outrider.incidents import ResultDetail
-from outrider.parsers.text.hostlist import compress
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
-from outrider.system.site_commands import fill, run_command, unsafe_value
 
 
 def check_command(

@@ -10,9 +10,9 @@ from alerts.audit import audit_entry
 from alerts.schedulers.base import PinnedJobs, Scheduler, SchedulerError
 from detectors.ledger.protocol import Ledger
 from detectors.ledger.views import CouncilView
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.incidents import Lifecycle, Turn
-from outrider.job_keys import id_of, name_of
+from outrider.model.job_keys import id_of, name_of
 
 log = structlog.get_logger()
 

@@ -32,9 +32,9 @@ from detectors.core.leader.scheduler_view import (
 )
 from detectors.ledger.protocol import SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
 from detectors.ledger.views import CouncilView, read_leader_state
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.incidents import WITHOUT_RANKS, JobCondition, Lifecycle, Turn
-from outrider.job_keys import by_key, id_of, job_key, name_of
+from outrider.model.job_keys import by_key, id_of, job_key, name_of
 
 #: Interval of the questions about jobs, seconds.
 POLL_SECONDS: Final = 5.0

@@ -36,10 +36,11 @@ from alerts.sender import (
 )
 from detectors.ledger.protocol import Ledger, LedgerError, OutboxRow
 from detectors.ledger.views import IncidentView, read_leader_state
+from outrider.base.json_types import JsonObject
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import AlertmanagerTarget
 from outrider.incidents import ResultDetail
-from outrider.protocol.wire import UNREADABLE, JsonObject
+from outrider.protocol.wire import UNREADABLE
 
 log = structlog.get_logger()
 

@@ -13,7 +13,7 @@ import re
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from outrider.shell_commands import COMMAND_IN_TEXT, without_characters
+from outrider.base.shell_commands import COMMAND_IN_TEXT, without_characters
 
 #: Services that show text as it is, or for which apprise escapes all that is live.
 _SHOW_TEXT: Final = frozenset(

@@ -5,9 +5,9 @@ from typing import Final
 from alerts.sender import Attempt, SenderContext
 from alerts.webhook_schema import read_message
 from detectors.ledger.protocol import OutboxRow
+from outrider.base.system.site_commands import fill, run_command, unsafe_value
 from outrider.config.targets import CommandTarget
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Exit status of a temporary failure (EX_TEMPFAIL of sysexits.h).
 TEMPORARY_FAILURE: Final = 75

@@ -14,9 +14,9 @@ from alerts.sender import Attempt, Pager, SenderContext, no_answer
 from alerts.targets.chat_text import chat_format
 from alerts.targets.notify_services import alert_key, fitted_text, is_robot, post_to_robot, prepare
 from detectors.ledger.protocol import Ledger, OutboxRow
+from outrider.base.errors import InputError
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
-from outrider.errors import InputError
 
 #: Severity -> apprise's type of notification.
 NOTIFY_TYPES: Final = {"critical": "failure", "warning": "warning", "info": "info"}

@@ -16,8 +16,8 @@ import msgspec
 from alerts.page_text import Page
 from alerts.sender import read_text
 from alerts.targets.chat_text import ChatFormat, escape, escape_link
+from outrider.base.system.tls import system_context
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.tls import system_context
 
 _PAGERDUTY: Final = "NotifyPagerDuty"
 _DINGTALK: Final = "NotifyDingTalk"

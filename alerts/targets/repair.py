@@ -21,11 +21,11 @@ from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import CommandOrigin, Control, Ledger, OutboxRow, encode_body
 from detectors.witness.operator_input import put_command
+from outrider.base.shell_commands import outrider_command
+from outrider.base.system.site_commands import fill, run_command, unsafe_value
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import NodeRepairTarget
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
-from outrider.shell_commands import outrider_command
-from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Kind of the ledger's entry that records that a repair has begun, and how long it is kept,
 #: seconds.

@@ -18,8 +18,8 @@ from alerts.sender import (
 )
 from detectors.ledger.protocol import OutboxRow
 from detectors.witness.webhook_signatures import read_secrets, signed_headers, verify
+from outrider.base.errors import InputError
 from outrider.config.targets import Target
-from outrider.errors import InputError
 
 __all__ = [
     "WebhookSender",

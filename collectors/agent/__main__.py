@@ -12,10 +12,10 @@ from collectors.agent.service import Agent
 from collectors.runtime.discovery import discover_configured, preload
 from collectors.runtime.fork_server import start_fork_server
 from collectors.runtime.memory import limit_malloc_arenas
+from outrider.base.errors import OutriderError
 from outrider.config.agent import AgentSection
 from outrider.config.collectors import CollectorsSection
 from outrider.config.site import read_config
-from outrider.errors import OutriderError
 
 
 def run(config_path: str | None, node: str) -> None:
@@ -36,7 +36,7 @@ if __name__ == "__main__":
     try:
         run(sys.argv[1] or None, sys.argv[2])
     except OutriderError as error:
-        from outrider.system.service_start import exit_status
+        from outrider.base.system.service_start import exit_status
 
         for line in str(error).splitlines():
             print(f"outrider: {line}", file=sys.stderr)

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from collectors.agent.supervisor import CollectorState
-from outrider.coverage import COLLECTOR_REPORT, COLLECTORS, REASON_CHARS_MAX, CollectorStatus
+from outrider.model.coverage import COLLECTOR_REPORT, COLLECTORS, REASON_CHARS_MAX, CollectorStatus
 from outrider.signals import Signal
 
 #: An unchanged report is repeated this often, for a witness that has lost it, seconds.

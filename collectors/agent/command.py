@@ -8,7 +8,7 @@ from typing import NoReturn
 
 import click
 
-from outrider.cli.options import config_option
+from outrider.base.command_line.options import config_option
 from outrider.own_packages import module_command
 
 

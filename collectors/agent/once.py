@@ -99,7 +99,7 @@ def print_table(rows: list[FirstReading]) -> None:
     from rich.markup import escape
     from rich.table import Table
 
-    from outrider.cli.terminal import Terminal
+    from outrider.base.command_line.terminal import Terminal
 
     colours = {
         "reads": "green",

@@ -37,21 +37,21 @@ from collectors.runtime.discovery import DiscoveredCollectors, make_context
 from collectors.runtime.memory import release_free_memory
 from collectors.runtime.types import FoundRank, RankUpdate
 from outrider import __version__
+from outrider.base.errors import InputError
 from outrider.config.agent import AgentSection
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
 from outrider.config.witness import WitnessSection
-from outrider.errors import InputError
-from outrider.job_keys import job_key
-from outrider.metrics import METRICS
+from outrider.model.job_keys import job_key
+from outrider.model.metrics import METRICS
 from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 
 if TYPE_CHECKING:
-    from outrider.system.tls import ReloadingContext
+    from outrider.base.system.tls import ReloadingContext
 
 #: Where the agent listens if `[fleet]` gives no address for the node.
 LOOPBACK = "127.0.0.1"
@@ -479,7 +479,7 @@ class Agent:
 
 
 def _tls_families(listener: ReloadingContext | None) -> Iterable[MetricFamily]:
-    from outrider.system.tls import certificate_metrics
+    from outrider.base.system.tls import certificate_metrics
 
     for name, values, reading in certificate_metrics("agent", listener):
         labels = dict(zip(METRICS[name].labels, values, strict=True))
@@ -515,7 +515,7 @@ def _node_address(fleet: FleetSection, node: str) -> str:
 def _metrics_tls(section: AgentSection, log: AgentLog) -> ReloadingContext | None:
     if section.metrics_port == 0 or not section.metrics_tls_cert:
         return None
-    from outrider.system.tls import server_context
+    from outrider.base.system.tls import server_context
 
     return server_context(section.metrics_tls_cert, section.metrics_tls_key, log)
 

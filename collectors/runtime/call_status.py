@@ -14,8 +14,8 @@ import msgspec
 
 from collectors.runtime.files import replace_file
 from collectors.runtime.pidfd import process_start_ticks
+from outrider.base.system.linux import memory_file
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.linux import memory_file
 
 STATUS_BYTES = 4096
 HUNG_WORKERS_FILE = "stuck.json"

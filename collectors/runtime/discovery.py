@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 
 from collectors.runtime.types import Collector, CollectorContext
+from outrider.base.errors import InputError
 from outrider.config.catalogue import CatalogueSection
 from outrider.config.collectors import CollectorsSection
 from outrider.config.fleet import FleetSection
 from outrider.config.site import Config
-from outrider.errors import InputError
 
 
 @dataclass

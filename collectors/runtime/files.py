@@ -5,7 +5,7 @@ import os
 import time
 from pathlib import Path
 
-from outrider.system.atomic_files import replace_file as replace_file  # noqa: PLC0414 - for collectors
+from outrider.base.system.atomic_files import replace_file as replace_file  # noqa: PLC0414 - for collectors
 
 #: No file in /sys or /proc that is read here is longer; bounds memory.
 BYTES_MAX = 64 << 10

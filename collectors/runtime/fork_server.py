@@ -42,7 +42,7 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
 from outrider.own_packages import module_command
 from outrider.protocol.wire import UNREADABLE
 

@@ -10,7 +10,7 @@ from typing import TypedDict
 import msgspec
 
 from collectors.runtime.files import replace_file
-from outrider.pci_addresses import normal_pci
+from outrider.base.pci_addresses import normal_pci
 from outrider.protocol.wire import UNREADABLE
 
 FILE = "gpus.json"

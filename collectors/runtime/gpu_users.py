@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from collectors.runtime.types import RankUpdate
-from outrider.job_keys import id_of, job_key, name_of
+from outrider.model.job_keys import id_of, job_key, name_of
 
 
 class GpuUsers:

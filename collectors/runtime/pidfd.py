@@ -11,7 +11,7 @@ import os
 import struct
 from pathlib import Path
 
-from outrider.system.linux import pidfd_open
+from outrider.base.system.linux import pidfd_open
 
 #: struct pidfd_info of Linux 6.15: mask, cgroup id, 10 x u32 (pid .. fsgid), exit_code. 64 bytes.
 _INFO = struct.Struct("<QQ11Ii")

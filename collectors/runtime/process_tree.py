@@ -13,9 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from outrider.job_keys import job_key
-from outrider.protocol.pod_jobs import PodJob
-from outrider.rank_environment import (
+from outrider.base.rank_environment import (
     RANK_VARIABLES,
     job_name,
     launch_of,
@@ -27,6 +25,8 @@ from outrider.rank_environment import (
     start_of,
     torchrun_name,
 )
+from outrider.model.job_keys import job_key
+from outrider.protocol.pod_jobs import PodJob
 
 #: Programs that only run others, and so never show which job a rank belongs to. One that is missing
 #: here is taken for the rank's program, and still hides the helpers below it.

@@ -13,7 +13,7 @@ from typing import Final
 
 from collectors.runtime.ethtool import attributes
 from collectors.runtime.files import list_folder
-from outrider.system.linux import network_namespace
+from outrider.base.system.linux import network_namespace
 
 _NETLINK_SOCK_DIAG: Final = 4
 _BY_FAMILY: Final = 20

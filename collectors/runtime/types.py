@@ -12,11 +12,11 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from outrider.base.token_bucket import TokenBucket
 from outrider.config.catalogue import CatalogueSection
 from outrider.config.collectors import CollectorsSection
 from outrider.protocol.pod_jobs import PodJob
 from outrider.signals import Signal
-from outrider.token_bucket import TokenBucket
 
 #: The group that runs in a thread of the agent: for collectors that read the kernel's memory only,
 #: and call no library that could crash.
@@ -30,7 +30,7 @@ class CollectorError(Exception):
 class MetricSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One value for `/metrics`.
 
-    `name` is listed in `outrider.metrics`; label values are bounded in number.
+    `name` is listed in `outrider.model.metrics`; label values are bounded in number.
     """
 
     name: str

@@ -25,8 +25,8 @@ from detectors.ledger.views import (
 from detectors.witness.api.server import HttpRoutes, Refusal
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
 from detectors.witness.status.node_states import NodeStates
-from outrider.fleet import Fleet
 from outrider.incidents import OPEN
+from outrider.model.fleet import Fleet
 
 log = structlog.get_logger()
 

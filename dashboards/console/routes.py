@@ -26,13 +26,13 @@ from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, numb
 from detectors.witness.status.recent_state import JobEvent, JobHistory
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook
+from outrider.catalogue.entries import runbook
 from outrider.catalogue.own_alerts import OWN_ALERTS
 from outrider.config.console import ConsoleSection
 from outrider.config.witness import WitnessSection
-from outrider.explain.entries import runbook
-from outrider.fleet import Fleet
-from outrider.job_keys import name_of
-from outrider.outage_text import condition_text, full_text
+from outrider.incidents.outage_text import condition_text, full_text
+from outrider.model.fleet import Fleet
+from outrider.model.job_keys import name_of
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, SignalData, Subject, json_number
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from alerts.rules.prometheus import WATCHDOG, rule_file
+from outrider.base.json_types import JsonObject
 from outrider.config.alerts import AlertsConfig
-from outrider.protocol.wire import JsonObject
 
 #: Grafana's folder for the rules.
 FOLDER_TITLE: Final = "Outrider"

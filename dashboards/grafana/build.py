@@ -11,7 +11,7 @@ import pkgutil
 import dashboards.grafana.boards
 from dashboards.grafana.layout import render
 from dashboards.grafana.shipped import FOLDER, HASH_FILE, source_hash
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 
 
 def boards() -> dict[str, JsonObject]:

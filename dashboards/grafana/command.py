@@ -21,10 +21,10 @@ from urllib.parse import urlsplit
 import click
 
 from outrider import __version__
-from outrider.cli.options import config_option
-from outrider.errors import InputError, OutriderError
-from outrider.protocol.wire import JsonObject
-from outrider.user_text import read_text
+from outrider.base.command_line.options import config_option
+from outrider.base.errors import InputError, OutriderError
+from outrider.base.json_types import JsonObject
+from outrider.base.user_text import read_text
 
 #: Beginning of the version messages of dashboards that Outrider saved.
 MESSAGE: Final = "outrider dashboards"

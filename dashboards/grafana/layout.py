@@ -9,7 +9,7 @@ from grafana_foundation_sdk.models import dashboard as model
 
 from alerts.rules.recording import event_increase
 from dashboards.grafana.panels import STORE, Board
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 
 #: Tag of the dashboards, by which they link to each other.
 TAG: Final = "outrider"

@@ -11,9 +11,9 @@ from typing import Final
 from alerts.rules.yaml import dump
 from dashboards.grafana.alert_rules import FOLDER_TITLE, provisioning
 from outrider import __version__
+from outrider.base.errors import InputError
+from outrider.base.json_types import JsonObject
 from outrider.config.alerts import AlertsConfig
-from outrider.errors import InputError
-from outrider.protocol.wire import JsonObject
 
 _HERE: Final = Path(__file__).parent
 #: Folder of the JSON files.

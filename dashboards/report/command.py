@@ -11,14 +11,14 @@ from rich.text import Text
 
 from dashboards.report import tables
 from dashboards.report.html_document import render_html
-from detectors.operators.terminal_output import plain
 from detectors.witness.api.client import Client
 from detectors.witness.history.report import NodeReport, SiteReport
-from outrider.cli.options import config_option, read_period
-from outrider.cli.terminal import Terminal
+from outrider.base.command_line.escapes import plain
+from outrider.base.command_line.options import config_option, read_period
+from outrider.base.command_line.terminal import Terminal
+from outrider.base.errors import InputError
+from outrider.base.system.atomic_files import replace_file
 from outrider.config.site import read_config
-from outrider.errors import InputError
-from outrider.system.atomic_files import replace_file
 
 #: How long a witness may compute, seconds.
 TIMEOUT_SECONDS: Final = 60.0

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.history.report import Durations, NodeDowntime, NodeReport, Share, SiteReport
-from outrider.cli.plurals import counted
-from outrider.node_conditions import REPAIRS
-from outrider.units import date_text, duration_text
+from outrider.base.plurals import counted
+from outrider.base.units import date_text, duration_text
+from outrider.model.node_conditions import REPAIRS
 
 
 @dataclass(frozen=True, slots=True)

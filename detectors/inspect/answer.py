@@ -8,8 +8,8 @@ from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import CountedError, Finding, strongest_first
 from detectors.inspect.input.kinds import program_report, reason_for_uncertainty
 from detectors.inspect.kernel.program_xids import is_open_gpu_error
-from outrider.errors import InputError
-from outrider.protocol.wire import JsonObject
+from outrider.base.errors import InputError
+from outrider.base.json_types import JsonObject
 
 
 class FilesVerdict(NamedTuple):

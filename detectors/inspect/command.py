@@ -17,11 +17,11 @@ from detectors.inspect.internal_errors import describe_bug
 from detectors.inspect.output.progress import reading_progress, track_opening
 from detectors.inspect.output.terminal_text import print_answer
 from detectors.inspect.pipeline import answer_for
-from outrider.cli.options import config_option
-from outrider.cli.warnings import warn
-from outrider.errors import InputError, OutriderError
-from outrider.unknown_keys import quiet
-from outrider.user_text import on_one_line
+from outrider.base.command_line.options import config_option
+from outrider.base.command_line.warnings import warn
+from outrider.base.errors import InputError, OutriderError
+from outrider.base.unknown_keys import quiet
+from outrider.base.user_text import on_one_line
 
 #: Files that are named as skipped.
 _SKIPPED_SHOWN: Final = 5

@@ -11,21 +11,21 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from outrider.catalogue.codes import messages_of
-from outrider.catalogue.message_book import MessageBook
-from outrider.config.catalogue import CatalogueSection
-from outrider.config.detection import ReadingLimits
-from outrider.errors import InputError
-from outrider.pci_addresses import normal_pci, pci_function
-from outrider.protocol.wire import JsonObject
-from outrider.signals import Subject
-from outrider.system.nesting import (
+from outrider.base.errors import InputError
+from outrider.base.json_types import JsonObject
+from outrider.base.pci_addresses import normal_pci, pci_function
+from outrider.base.system.nesting import (
     TOO_DEEP,
     TooDeepError,
     load_json,
 )
-from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, unknown_keys
-from outrider.user_text import check_decoded, read_text
+from outrider.base.unknown_keys import Note, Shape, UnknownKeys, quiet, unknown_keys
+from outrider.base.user_text import check_decoded, read_text
+from outrider.catalogue.codes import messages_of
+from outrider.catalogue.message_book import MessageBook
+from outrider.config.catalogue import CatalogueSection
+from outrider.config.detection import ReadingLimits
+from outrider.signals import Subject
 
 #: The context has no key `job`, so it is unknown whether a job runs. `null` means that none runs.
 UNKNOWN: Final = "unknown"

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 import msgspec
 
 from detectors.inspect.context import Context
+from outrider.base.json_types import JsonObject
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
 from outrider.catalogue.message_book import KnownMessage
-from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from traceback import extract_tb
 from detectors.inspect.context import Context
 from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.input.sources import Source
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
 
 
 def analyze_despite_bugs(

@@ -18,8 +18,8 @@ from detectors.core.rules.gpus.gpu_xid_cases import PRECEDENCE
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EVIDENCE_MAX, Finding
 from detectors.inspect.ranking import lower, report
+from outrider.base.host_names import HostNames
 from outrider.catalogue import RESPONSES
-from outrider.host_names import HostNames
 from outrider.parsers.text.prefixes import seconds_between, stamp
 from outrider.signals import Subject
 

@@ -10,7 +10,7 @@ from detectors.inspect.input.sources import Progress, Source
 from detectors.inspect.input.spool import InputSpool
 from detectors.inspect.internal_errors import analyze_despite_bugs
 from detectors.inspect.verdict import judge, unjudged_scrapes
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 
 def answer_for(inputs: Inputs, context: Context, spool: InputSpool, progress: Progress) -> Answer:

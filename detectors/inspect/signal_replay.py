@@ -27,8 +27,8 @@ from detectors.replay.runner import Replay
 from outrider.catalogue import FAULTS, Culprit, Repair, Response
 from outrider.catalogue.codes import CodeBook, read_code
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Action, Evidence, IncidentChange
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import Signal, Subject
 
 #: The one witness of a record.

@@ -13,13 +13,13 @@ from detectors.inspect.input.sources import Source
 from detectors.inspect.signal_replay import is_finding
 from detectors.replay.runner import Replay
 from detectors.replay.trace import TraceSignal, read_header, read_signals
+from outrider.base.errors import InputError
 from outrider.catalogue import Culprit, Repair, Response
 from outrider.catalogue.codes import CodeBook
 from outrider.config.policy import Policy
-from outrider.errors import InputError
-from outrider.fleet import Fleet
 from outrider.incidents import Action, Evidence, IncidentChange
-from outrider.refusals import RefusalKind
+from outrider.model.fleet import Fleet
+from outrider.model.refusals import RefusalKind
 
 #: A stop that begins this close to the end of the trace may only be the end of the recording: a
 #: header's `until` is later than the last line.

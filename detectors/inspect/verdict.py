@@ -22,7 +22,7 @@ from detectors.inspect.kernel.unknown_lines import (
     is_about_device,
     unknown_of_kernel,
 )
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.parsers.training.trailing_errors import (
     is_diagnostic,
     is_only_a_notice,

@@ -44,13 +44,14 @@ from detectors.ledger.protocol import (
     RowState,
     StoredIncident,
 )
+from outrider.base.errors import InputError
+from outrider.base.json_types import JsonObject
+from outrider.base.system.tls import verifying_context
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import read_private_lines, read_secrets
-from outrider.errors import InputError
-from outrider.formats import LaterFormatError
 from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
-from outrider.protocol.wire import JsonObject, Order
-from outrider.system.tls import verifying_context
+from outrider.model.formats import LaterFormatError
+from outrider.protocol.wire import Order
 
 log = structlog.get_logger()
 

@@ -14,8 +14,9 @@ import aiohttp
 import msgspec
 
 from detectors.ledger.protocol import LedgerError
-from outrider.protocol.wire import UNREADABLE, JsonObject
-from outrider.system.tls import system_context
+from outrider.base.json_types import JsonObject
+from outrider.base.system.tls import system_context
+from outrider.protocol.wire import UNREADABLE
 
 #: Timeout of one call, seconds. On a healthy cluster it takes 2-3 ms, an election 0.7-2 s.
 CALL_SECONDS = 3.0

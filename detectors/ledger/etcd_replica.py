@@ -35,13 +35,13 @@ from detectors.ledger.protocol import (
 )
 from detectors.ledger.statements import prepare, raise_order_numbers, start_boot
 from outrider.config.ledger import LedgerSection
-from outrider.formats import LaterFormatError, check_format, marked_format
 from outrider.incidents import ResultDetail, Vote, WitnessView
+from outrider.model.formats import LaterFormatError, check_format, marked_format
 from outrider.protocol.wire import UNREADABLE
 
 log = structlog.get_logger()
 
-#: Of entries and the base. Those of a later format begin with `outrider.formats.MARK`.
+#: Of entries and the base. Those of a later format begin with `outrider.model.formats.MARK`.
 FORMAT: Final = 1
 #: Order numbers reserved for each revision.
 ORDERS_AN_ENTRY: Final = 100_000

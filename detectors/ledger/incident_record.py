@@ -13,7 +13,6 @@ import msgspec
 import structlog
 
 from detectors.ledger.protocol import StoredIncident
-from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import (
     CONFIRMED,
     Action,
@@ -24,8 +23,9 @@ from outrider.incidents import (
     State,
     WitnessView,
 )
-from outrider.job_keys import id_of, name_of
-from outrider.restart_phases import RestartPhases
+from outrider.incidents.alerts import IncidentAlert
+from outrider.model.job_keys import id_of, name_of
+from outrider.model.restart_phases import RestartPhases
 from outrider.signals import Signal, Subject, reported_key
 
 log = structlog.get_logger()

@@ -16,9 +16,9 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from detectors.ledger.views import IncidentView, read_view
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
 from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
-from outrider.order_failures import OrderFailure, fails_as
+from outrider.incidents.order_failures import OrderFailure, fails_as
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 

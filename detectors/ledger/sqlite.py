@@ -39,10 +39,10 @@ from detectors.ledger.protocol import (
     wait_and_clear,
 )
 from detectors.ledger.statements import keep_time, prepare
+from outrider.base.system.clock import next_multiple
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
 from outrider.protocol.wire import Order
-from outrider.system.clock import next_multiple
 
 #: Longest wait for another process's transaction, seconds; ours take milliseconds.
 BUSY_SECONDS = 5.0

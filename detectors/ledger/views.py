@@ -14,8 +14,6 @@ from msgspec import UNSET, UnsetType
 from detectors.core.leader.council_state import NewestRestart, NodeCheck
 from detectors.core.leader.scheduler_view import JobObject, ListedJob
 from outrider.catalogue import FAULTS
-from outrider.coverage import Coverage
-from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import (
     PROGRAM_FAILED,
     RESTARTING,
@@ -29,15 +27,17 @@ from outrider.incidents import (
     ResultDetail,
     shifted,
 )
-from outrider.job_keys import by_key, job_key, may_be_same, name_of
-from outrider.node_conditions import NodeCondition, Removal, ServiceState, node_advice
+from outrider.incidents.alerts import IncidentAlert
+from outrider.model.coverage import Coverage
+from outrider.model.job_keys import by_key, job_key, may_be_same, name_of
+from outrider.model.node_conditions import NodeCondition, Removal, ServiceState, node_advice
+from outrider.model.recovery.restart_budget import FailureCount
+from outrider.model.refusals import ActionRefusal, parse_refusal
+from outrider.model.restart_phases import RestartPhases
+from outrider.model.site_health import SiteHealth
+from outrider.model.site_warnings import SiteWarning
 from outrider.protocol.wire import UNREADABLE
-from outrider.recovery.restart_budget import FailureCount
-from outrider.refusals import ActionRefusal, parse_refusal
-from outrider.restart_phases import RestartPhases
 from outrider.signals import JobOwner, Subject, valid_part
-from outrider.site_health import SiteHealth
-from outrider.site_warnings import SiteWarning
 
 
 class EvidenceView(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,11 +19,11 @@ import msgspec
 
 from detectors.prometheus.answers import QueryResponse, QueryResult, ResultSeries
 from outrider import __version__
+from outrider.base.errors import InputError, OutriderError
+from outrider.base.system.tls import verifying_context
+from outrider.base.user_text import read_text
 from outrider.config.prometheus import PrometheusSection
-from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.tls import verifying_context
-from outrider.user_text import read_text
 
 #: Decoded, an answer takes about ten times its size.
 ANSWER_BYTES_MAX: Final = 24 << 20

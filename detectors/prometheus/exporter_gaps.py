@@ -5,7 +5,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Final
 
-from outrider.coverage import Gap
+from outrider.model.coverage import Gap
 
 #: Exporter -> the kinds of signals that its series show.
 KINDS_OF: Final = {"gpus": ("gpus",), "host": ("network", "disks")}

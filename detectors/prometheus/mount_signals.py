@@ -9,7 +9,7 @@ from detectors.prometheus.exporter_gaps import HOLE_SECONDS
 from detectors.prometheus.measures import FULL_SHARE
 from detectors.prometheus.part_gaps import PartGaps
 from detectors.prometheus.tracks import SampledSignal, Track
-from outrider.hardware_states import TIMED_OUT, MountState, mount_outcome, mount_state
+from outrider.parsers.hardware_states import TIMED_OUT, MountState, mount_outcome, mount_state
 from outrider.signals import STORE, Signal, SignalData
 
 #: File systems that cannot be written, for exporters without `node_filesystem_readonly`.

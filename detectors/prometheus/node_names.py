@@ -31,10 +31,10 @@ from detectors.prometheus.labels import (
     label_value,
 )
 from detectors.prometheus.name_conflicts import is_interleaved
-from outrider.cli.plurals import counted
-from outrider.coverage import host_list
-from outrider.fleet import Node
-from outrider.host_names import HostNames
+from outrider.base.host_names import HostNames
+from outrider.base.plurals import counted
+from outrider.model.coverage import host_list
+from outrider.model.fleet import Node
 
 #: node_exporter's series with the machine's own name, in the label `nodename`.
 UNAME: Final = "node_uname_info"

@@ -29,8 +29,8 @@ from detectors.prometheus.network_devices import has_physical_function, is_ipoib
 from detectors.prometheus.part_gaps import PartGaps
 from detectors.prometheus.shutdowns import Shutdowns
 from detectors.prometheus.tracks import GAP_SECONDS, SampledSignal, Track, last_before, series_text
-from outrider.fleet import Node
-from outrider.hardware_states import is_interface_up, is_port, is_rdma_up
+from outrider.model.fleet import Node
+from outrider.parsers.hardware_states import is_interface_up, is_port, is_rdma_up
 from outrider.parsers.scrapes.dcgm import XIDS_IN_WINDOW, GpuLabels, gpu_labels
 from outrider.signals import Signal, SignalData
 

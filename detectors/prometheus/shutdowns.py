@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from detectors.prometheus.tracks import Track
-from outrider.hardware_states import is_rdma_up
+from outrider.parsers.hardware_states import is_rdma_up
 
 #: A shutdown shows in the scrapes of so many seconds: systemd gives a unit 90 s to stop.
 SHUTDOWN_SECONDS: Final = 150.0

@@ -20,13 +20,14 @@ from msgspec import UNSET, UnsetType
 
 from detectors.replay.runner import Lines, Replay, TraceEvidence, TraceLine
 from detectors.replay.trace import TraceSignal, read_header, read_signals
+from outrider.base.command_line.options import config_option
+from outrider.base.command_line.warnings import warn
+from outrider.base.errors import InputError
+from outrider.base.hostlist import ranges
+from outrider.base.user_text import decode, on_one_line
 from outrider.catalogue.codes import CodeBook
 from outrider.catalogue.faults import response_name
-from outrider.cli.options import config_option
-from outrider.cli.warnings import warn
 from outrider.config.policy import Policy
-from outrider.errors import InputError
-from outrider.fleet import Fleet
 from outrider.incidents import (
     ActionName,
     ActionTarget,
@@ -37,9 +38,8 @@ from outrider.incidents import (
     Resume,
     SnapshotTarget,
 )
-from outrider.parsers.text.hostlist import ranges
+from outrider.model.fleet import Fleet
 from outrider.signals import Subject
-from outrider.user_text import decode, on_one_line
 
 #: Kinds of evidence that missing signals produce. They cannot be removed from a trace.
 FROM_SILENCE: Final = frozenset({"heartbeat", "witness"})

@@ -16,7 +16,7 @@ from detectors.core.leader.orders.action_limits import HOUR
 from detectors.core.rules.base import Rule
 from detectors.core.rules.suspicions import RENEW_PART
 from detectors.core.witness.engine import Engine
-from outrider.node_conditions import Removal
+from outrider.model.node_conditions import Removal
 
 #: How often a quiet replay is examined. A rule that is always due within this time only repeats
 #: itself, as it does for a silent node or a hung job.

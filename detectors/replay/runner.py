@@ -16,8 +16,6 @@ from detectors.replay.quiet_time import QuietTime
 from detectors.replay.trace import TraceSignal
 from outrider.catalogue.codes import CodeBook
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet
-from outrider.fleet_change import FLEET_CHANGE, FleetChange
 from outrider.incidents import (
     Action,
     ActionName,
@@ -29,6 +27,8 @@ from outrider.incidents import (
     Vote,
     WitnessView,
 )
+from outrider.model.fleet import Fleet
+from outrider.model.fleet_change import FLEET_CHANGE, FleetChange
 from outrider.signals import Signal, Subject
 
 INFINITY: Final = float("inf")

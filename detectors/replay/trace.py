@@ -12,19 +12,19 @@ from typing import Any, Final
 
 import msgspec
 
-from outrider.errors import InputError
-from outrider.fleet import Fleet, Node, name_cable_ends
-from outrider.fleet_change import FLEET_CHANGE, FleetChange
-from outrider.host_names import HostNames
-from outrider.protocol.wire import UNREADABLE
-from outrider.signals import Signal
-from outrider.system.nesting import (
+from outrider.base.errors import InputError
+from outrider.base.host_names import HostNames
+from outrider.base.system.nesting import (
     TOO_DEEP,
     TooDeepError,
     check_depth,
     load_json,
 )
-from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, shape_of, unknown_keys
+from outrider.base.unknown_keys import Note, Shape, UnknownKeys, quiet, shape_of, unknown_keys
+from outrider.model.fleet import Fleet, Node, name_cable_ends
+from outrider.model.fleet_change import FLEET_CHANGE, FleetChange
+from outrider.protocol.wire import UNREADABLE
+from outrider.signals import Signal
 
 #: Longer lines are refused: a dump inside a trace must not fill the memory.
 LINE_BYTES_MAX = 4 * 1024 * 1024

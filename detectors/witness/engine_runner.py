@@ -34,17 +34,17 @@ from detectors.witness.intake.job_membership import (
 from detectors.witness.local_state.acknowledged import EVENTS, AcknowledgedStore
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.webhook_bodies import copy_orders, probe_orders
+from outrider.base.system.clock import Clock
 from outrider.catalogue import RESPONSES
-from outrider.fleet import Fleet, Job
-from outrider.fleet_change import FleetChange
 from outrider.incidents import CopyRequest, Decision, ProbeRequest, Vote, WitnessView
-from outrider.job_keys import id_of, name_of
+from outrider.model.fleet import Fleet, Job
+from outrider.model.fleet_change import FleetChange
+from outrider.model.job_keys import id_of, name_of
 from outrider.protocol.heartbeat_signals import as_signal
 from outrider.protocol.restart_summaries import NodeRanks, as_node_ranks
 from outrider.protocol.step_summaries import NodeSteps, as_node_steps
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import KINDS, Signal, reported_key
-from outrider.system.clock import Clock
 
 log = structlog.get_logger()
 

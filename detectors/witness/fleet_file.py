@@ -5,9 +5,9 @@ from typing import Final
 
 import structlog
 
+from outrider.base.errors import InputError, OutriderError
 from outrider.config.fleet import FleetSection
 from outrider.config.loader import load_struct, read_toml
-from outrider.errors import InputError, OutriderError
 
 #: How often a service calls `FleetFile.read_if_changed`, seconds.
 POLL_SECONDS: Final = 0.5

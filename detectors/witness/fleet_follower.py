@@ -9,8 +9,8 @@ import structlog
 from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.topology import topology_of
 from detectors.witness.fleet_file import POLL_SECONDS, FleetFile
-from outrider.fleet import Fleet
-from outrider.fleet_change import FleetChange
+from outrider.model.fleet import Fleet
+from outrider.model.fleet_change import FleetChange
 
 log = structlog.get_logger()
 

@@ -105,6 +105,9 @@ from detectors.witness.status.node_states import Incident, NodeStates
 from detectors.witness.status.recent_state import RecentState
 from detectors.witness.status.service_reports import ServiceReport, ServiceReporter, read_reports
 from outrider import __version__
+from outrider.base.errors import InputError
+from outrider.base.system.clock import Clock, next_multiple
+from outrider.base.system.tls import ReloadingContext, certificate_metrics, server_context
 from outrider.catalogue.codes import CodeBook
 from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig
@@ -117,20 +120,17 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy
 from outrider.config.targets import KubernetesTarget
 from outrider.config.witness import Member, WitnessSection
-from outrider.coverage import COLLECTOR_REPORT, Coverage
-from outrider.errors import InputError
-from outrider.fleet import Fleet
-from outrider.fleet_change import FleetChange
 from outrider.incidents import CONFIRMED, OPEN
+from outrider.model.coverage import COLLECTOR_REPORT, Coverage
+from outrider.model.fleet import Fleet
+from outrider.model.fleet_change import FleetChange
+from outrider.model.site_health import SiteHealth
+from outrider.model.site_warnings import SiteWarning, WarningKind
 from outrider.protocol.credentials import GENERATION_MAX, NodeKeys
 from outrider.protocol.restart_summaries import RANKS
 from outrider.protocol.step_summaries import STEPS
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import Signal, SignalData
-from outrider.site_health import SiteHealth
-from outrider.site_warnings import SiteWarning, WarningKind
-from outrider.system.clock import Clock, next_multiple
-from outrider.system.tls import ReloadingContext, certificate_metrics, server_context
 
 log = structlog.get_logger()
 #: Time between two turns of work on routine signals that wait, seconds.

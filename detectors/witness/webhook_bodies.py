@@ -7,8 +7,8 @@ import msgspec
 
 from detectors.ledger.incident_record import IncidentRecord, iso
 from detectors.ledger.protocol import SCHEDULERS, SNAPSHOT_TYPE, OrderTo, OutboxRow, StoredIncident
-from outrider.fleet import Fleet, Job
-from outrider.incident_alerts import ALERT_CHANGED
+from outrider.base.json_types import JsonObject
+from outrider.base.rank_environment import start_environment
 from outrider.incidents import (
     Action,
     ActionName,
@@ -20,11 +20,12 @@ from outrider.incidents import (
     RestartTarget,
     SnapshotTarget,
 )
-from outrider.job_keys import id_of, name_of
-from outrider.node_conditions import NodeChange
-from outrider.outage_text import full_text
-from outrider.protocol.wire import JsonObject, Order, rank_ranges
-from outrider.rank_environment import start_environment
+from outrider.incidents.alerts import ALERT_CHANGED
+from outrider.incidents.outage_text import full_text
+from outrider.model.fleet import Fleet, Job
+from outrider.model.job_keys import id_of, name_of
+from outrider.model.node_conditions import NodeChange
+from outrider.protocol.wire import Order, rank_ranges
 from outrider.signals import Subject
 
 #: Action -> webhook type (docs/reference/contracts.md).

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from standardwebhooks.webhooks import Webhook, WebhookVerificationError
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 
 def read_secrets(paths: Sequence[str]) -> tuple[str, ...]:

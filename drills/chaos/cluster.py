@@ -19,8 +19,8 @@ from drills.chaos.models.slurm_model import SlurmModel
 from drills.chaos.models.training import StorageModel, TrainingModel
 from drills.chaos.site import ChaosSite
 from drills.chaos.story import WITNESSES, FailureKind, JobSpec, Kind, Story
+from outrider.base.system.site_commands import CommandResult
 from outrider.config.alerts import SpareCheck
-from outrider.system.site_commands import CommandResult
 
 #: Failures of Outrider that leave it able to see and to decide.
 _RECEIVER_FAILURES: Final = (FailureKind.RECEIVER_DOWN, FailureKind.RECEIVER_ANSWERS_LOST)

@@ -18,7 +18,7 @@ from drills.chaos.models.machines import Flaw, Machine
 from drills.chaos.models.on_call import DownJob
 from drills.chaos.site import ChaosSite
 from drills.chaos.story import SERVICES, Event, FailureKind, JobSpec, Kind, PlannedFailure
-from outrider.job_keys import job_key, name_of
+from outrider.model.job_keys import job_key, name_of
 from outrider.signals import Signal
 
 #: Interval of the agents' probes of a file system that hangs, seconds.

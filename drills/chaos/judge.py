@@ -20,11 +20,11 @@ from drills.chaos.models.on_call import REACTION_SECONDS, DownJob, down_jobs
 from drills.chaos.models.receiver import RESTART
 from drills.chaos.models.training import HEALTHY_UNTOUCHED, RankModel, TrainingModel
 from drills.chaos.story import FAULTS, Kind, Violation
+from outrider.base.rank_environment import first_attempt_in
 from outrider.config.alerts import AlertsConfig
 from outrider.incidents import Turn
-from outrider.job_keys import job_key
 from outrider.launcher.slot_placement import ORDER_OF_NODES_SECONDS
-from outrider.rank_environment import first_attempt_in
+from outrider.model.job_keys import job_key
 
 TRAINS_AGAIN: Final = "trains again"
 NEEDS_NO_PERSON: Final = "needs no person"

@@ -25,7 +25,6 @@ from aiohttp import web
 from collectors.agent.uplink.transport import orders_path
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Ledger
-from detectors.operators import up
 from drills.chaos.site import WebhookHandler, write_config
 from drills.chaos.story import SERVICES, WITNESSES, FailureKind, PlannedFailure, Story
 from drills.harness.etcd import EtcdCluster
@@ -33,10 +32,11 @@ from drills.harness.ports import free_port
 from drills.harness.processes import send_signal
 from drills.harness.settings import etcd_settings, free_members
 from drills.harness.site_client import SiteClient, receiving
+from outrider.base.errors import OutriderError
+from outrider.cli.operators import up
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
-from outrider.errors import OutriderError
 from outrider.protocol.wire import Order, decode_orders
 from outrider.signals import Signal, encode_batch
 

@@ -22,8 +22,8 @@ from drills.chaos.story import Story, Violation, shrink
 from drills.chaos.weeks import make_week
 from drills.harness.processes import cancel_on_interrupt
 from drills.harness.site_secrets import remove_secrets
-from outrider.errors import InputError
-from outrider.shell_commands import outrider_command
+from outrider.base.errors import InputError
+from outrider.base.shell_commands import outrider_command
 
 PROGRESS_SECONDS: Final = 10.0
 #: Violations that are printed of one run; later ones mostly follow from them.

@@ -21,7 +21,7 @@ from drills.job.findings import (
     read_finding,
     write_finding,
 )
-from outrider.system.site_commands import run_command
+from outrider.base.system.site_commands import run_command
 
 
 class Assumption(msgspec.Struct, frozen=True):

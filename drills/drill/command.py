@@ -55,7 +55,7 @@ from drills.harness.training.scheduler import SchedulerEvent
 from drills.harness.training.site import JOB, NODES, WORLD, Site
 from drills.job.control import holding
 from drills.job.options import DEVICES, READS, JobOptions
-from outrider.errors import InputError, OutriderError
+from outrider.base.errors import InputError, OutriderError
 
 NAMES = tuple(SHORT_NAMES)
 #: The names of `drills.job.parallel.KINDS`, which needs torch.

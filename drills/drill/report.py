@@ -22,9 +22,9 @@ from drills.drill.single_faults import Expectation
 from drills.faults import SHORT_NAMES
 from drills.harness.training.records import RunRecords
 from drills.harness.training.scheduler import SchedulerEvent
+from outrider.base.system.atomic_files import replace_file
 from outrider.catalogue import RESPONSES
 from outrider.incidents import Replace
-from outrider.system.atomic_files import replace_file
 
 #: Columns of the table: key -> heading.
 MEASUREMENTS: Final[dict[str, str]] = {

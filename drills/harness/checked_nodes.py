@@ -21,9 +21,9 @@ import torch
 
 from drills.accelerator import DEVICE_TYPE, backend
 from drills.harness.network import make_network
-from outrider.check_nodes.workloads import LOADS
+from outrider.base.system.linux import die_with_parent
+from outrider.cli.check_nodes.workloads import LOADS
 from outrider.cli.shell import load_command, main
-from outrider.system.linux import die_with_parent
 
 FAULTS: Final = ("throttled-link", "dead-link", "hang", "slow-compute", "wrong-result")
 #: Faults of a whole node: it never starts, or all of it stops in its first test.

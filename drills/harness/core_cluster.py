@@ -11,7 +11,6 @@ from detectors.core.leader.stored_state import decode_state, encode_state
 from detectors.core.witness.engine import Engine
 from detectors.replay.runner import COUNCIL_KINDS
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import (
     Action,
     ActionResult,
@@ -24,6 +23,7 @@ from outrider.incidents import (
     Vote,
     WitnessView,
 )
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import Signal, reported_key
 
 WITNESSES = ("w1", "w2", "w3")

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from outrider.system.linux import unshare_mounts
+from outrider.base.system.linux import unshare_mounts
 
 SIZE_BYTES: Final = 192 << 20
 #: Free bytes that `fill` leaves; less than one snapshot.

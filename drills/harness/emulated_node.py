@@ -15,8 +15,8 @@ import time
 from pathlib import Path
 
 from drills.harness.fake_dcgm_exporter import FakeDcgmExporter
-from outrider.errors import OutriderError
-from outrider.system.atomic_files import replace_file
+from outrider.base.errors import OutriderError
+from outrider.base.system.atomic_files import replace_file
 
 _MODES = {"off": 49, "rs": 50, "baser": 51, "llrs": 74}
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Self
 
-from outrider.system.linux import die_with_parent
+from outrider.base.system.linux import die_with_parent
 
 #: How long a process may take to end after SIGTERM before SIGKILL, seconds.
 END_SECONDS = 5.0

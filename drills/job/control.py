@@ -14,7 +14,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from outrider.system.atomic_files import replace_file
+from outrider.base.system.atomic_files import replace_file
 
 #: File with the number of the job's last step.
 LAST_STEP: Final = "last-step"

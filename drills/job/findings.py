@@ -5,7 +5,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from outrider.system.atomic_files import replace_file
+from outrider.base.system.atomic_files import replace_file
 
 ASSUMPTIONS: Final = {
     "context": "a rank opens a context on its own GPU only",

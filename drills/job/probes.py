@@ -34,12 +34,12 @@ from drills.job.findings import (
     read_finding,
     write_finding,
 )
+from outrider.base.system.linux import die_with_parent
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices.pinning import Pinning
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import read_shard
-from outrider.system.linux import die_with_parent
 
 #: Steps of both ranks. They also load all kernels, which may need an idle GPU.
 _STEPS: Final = 3

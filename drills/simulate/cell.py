@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from drills.simulate.options import Options
-from outrider.fleet import Fleet, Job, Node
+from outrider.model.fleet import Fleet, Job, Node
 
 #: Fewest nodes in a cell: enough probers in other racks, and one silent node stays far below the
 #: limits on simultaneous actions.

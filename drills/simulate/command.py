@@ -13,12 +13,12 @@ from drills.simulate.mix import mix_names
 from drills.simulate.options import Options, PauseKind
 from drills.simulate.report import DetectorResults
 from drills.simulate.runner import Simulation, play_again, prepare, run
-from outrider.cli.options import config_option
-from outrider.cli.terminal import Terminal, progress_bar
+from outrider.base.command_line.options import config_option
+from outrider.base.command_line.terminal import Terminal, progress_bar
+from outrider.base.errors import InputError, MissingExtraError
 from outrider.config.loader import load_struct, read_toml
 from outrider.config.policy import Policy, PolicySection
 from outrider.config.site import read_config, site_policy
-from outrider.errors import InputError, MissingExtraError
 
 PICTURE_FORMATS = (".png", ".svg", ".pdf")
 

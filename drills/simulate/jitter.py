@@ -14,13 +14,13 @@ from typing import Any
 
 import numpy as np
 
-from outrider.errors import InputError
-from outrider.system.nesting import (
+from outrider.base.errors import InputError
+from outrider.base.system.nesting import (
     TOO_DEEP,
     TooDeepError,
     load_json,
 )
-from outrider.user_text import read_text
+from outrider.base.user_text import read_text
 
 SCHEMA = "outrider.pause-scenario.v1"
 SHIPPED = ("pause_scenario", "pause_scenario_long")

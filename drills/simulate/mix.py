@@ -10,8 +10,8 @@ from difflib import get_close_matches
 from importlib.resources import files
 from typing import Final
 
-from outrider.errors import InputError
-from outrider.reliability import LLAMA3_PER_1000_NODE_DAYS
+from outrider.base.errors import InputError
+from outrider.model.reliability import LLAMA3_PER_1000_NODE_DAYS
 
 Parts = tuple[tuple[str, float], ...]
 

@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 PauseKind = Literal["agent", "node", "host"]
 

@@ -14,7 +14,7 @@ import msgspec
 
 from drills.simulate.options import Options
 from drills.simulate.scoring import EpisodeScore, FaultScore
-from outrider.reliability import DAY_SECONDS, young_interval
+from outrider.model.reliability import DAY_SECONDS, young_interval
 
 #: Failures listed with their episode, so that it can be played again; the counts include all.
 LISTED_MAX = 50

@@ -21,9 +21,9 @@ from drills.simulate.options import Options
 from drills.simulate.record import EpisodeRecord
 from drills.simulate.report import DetectorTotals, young_for
 from drills.simulate.scoring import score_baseline, score_outrider
+from outrider.base.errors import InputError, OutriderError
 from outrider.config.policy import Policy
-from outrider.errors import InputError, OutriderError
-from outrider.reliability import DAY_SECONDS
+from outrider.model.reliability import DAY_SECONDS
 
 YEAR_DAYS: Final = 365.25
 #: Events closer than this are played together: the engines still remember the first one.

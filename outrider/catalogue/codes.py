@@ -18,6 +18,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from outrider.base.errors import InputError
 from outrider.catalogue.faults import (
     FAULTS,
     RESPONSES,
@@ -27,7 +28,6 @@ from outrider.catalogue.faults import (
     named_response,
 )
 from outrider.catalogue.message_book import MESSAGES, MessageBook, MessageEntry
-from outrider.errors import InputError
 from outrider.signals import RecoveryAction, Signal, XidPayload, validate
 
 #: `root`: a cause. `app`: an error of a program unless it repeats on one unit. `secondary`: caused

@@ -9,8 +9,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final, Literal, get_args
 
-from outrider.errors import InputError
-from outrider.protocol.wire import JsonObject
+from outrider.base.errors import InputError
+from outrider.base.json_types import JsonObject
 
 Response = Literal["ignore", "watch", "page", "drain", "restart"]
 #: `notify` is the name for people. JSON, metrics and stored state keep `page`, which programs read.
@@ -18,6 +18,8 @@ ResponseName = Literal["ignore", "watch", "notify", "page", "drain", "restart"]
 Culprit = Literal[
     "app", "gpu", "node", "nic", "link", "switch", "storage", "data", "monitor", "none"
 ]
+#: Culprits that are a part of a machine: the whole machine is drained or quarantined.
+MACHINE_CULPRITS = frozenset({"gpu", "node", "nic", "link"})
 Repair = Literal[
     "none",
     "reset_gpu",

@@ -16,6 +16,8 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from outrider.base.errors import InputError
+from outrider.base.shell_commands import argument
 from outrider.catalogue.faults import (
     FAULTS,
     Culprit,
@@ -24,8 +26,6 @@ from outrider.catalogue.faults import (
     ResponseName,
     named_response,
 )
-from outrider.errors import InputError
-from outrider.shell_commands import argument
 from outrider.signals import Subject
 
 #: `job`: what ranks and launchers print. `kernel`: the kernel's own lines. `service`: what a

@@ -1,1 +1,1 @@
-"""The command line: the `outrider` command and the options that its commands share."""
+"""The `outrider` command, and those of its commands that belong to no service."""

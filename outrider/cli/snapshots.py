@@ -10,9 +10,10 @@ import click
 from rich.table import Table
 from rich.text import Text
 
-from outrider.cli.terminal import Terminal
-from outrider.errors import InputError
-from outrider.shell_commands import outrider_command
+from outrider.base.command_line.terminal import Terminal
+from outrider.base.errors import InputError
+from outrider.base.shell_commands import outrider_command
+from outrider.base.units import date_text, size_text
 from outrider.snapshots.archive import Archive, ArchiveError
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.inventory import (
@@ -27,7 +28,6 @@ from outrider.snapshots.rollback import Rollbacks, read_rollbacks
 from outrider.snapshots.rollback_order import find_choice, roll_back_to
 from outrider.snapshots.run_record import read_record
 from outrider.snapshots.validation import why_invalid
-from outrider.units import date_text, size_text
 
 
 def _refuse_url(_: click.Context, __: click.Parameter, root: Path) -> Path:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import msgspec
 
+from outrider.base.rank_environment import MEMORY_DIR, RUN_DIR
 from outrider.config.paths import SitePath
-from outrider.rank_environment import MEMORY_DIR, RUN_DIR
 
 
 class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

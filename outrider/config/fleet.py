@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from outrider.fleet import Cable, Fleet, Job, Node, name_cable_ends
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
+from outrider.model.fleet import Cable, Fleet, Job, Node, name_cable_ends
 
 #: A node's name becomes an argument of commands and part of URLs and paths.
 _NAME: Final = re.compile(r"\w[^\s/\\\x00-\x1f\x7f]*")

@@ -78,7 +78,7 @@ class LedgerSection(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     def require_folder(self) -> None:
         """Raise InputError if the folder of a SQLite ledger may not be written."""
-        from outrider.system.service_start import require_writable
+        from outrider.base.system.service_start import require_writable
 
         if self.backend == "sqlite":
             require_writable(Path(self.path).parent, "ledger.path")

@@ -11,15 +11,15 @@ from typing import Any, Final
 
 import msgspec
 
-from outrider.errors import InputError, OutriderError
-from outrider.protocol.wire import JsonObject
-from outrider.system.nesting import (
+from outrider.base.errors import InputError, OutriderError
+from outrider.base.json_types import JsonObject
+from outrider.base.system.nesting import (
     TOO_DEEP,
     TooDeepError,
     decode_within_limit,
 )
-from outrider.unknown_keys import hint
-from outrider.user_text import check_decoded, read_text
+from outrider.base.unknown_keys import hint
+from outrider.base.user_text import check_decoded, read_text
 
 #: Position of a value: names of keys, and indexes in a list of tables.
 KeyPath = tuple[str | int, ...]

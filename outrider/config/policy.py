@@ -10,9 +10,9 @@ from typing import Literal, Self
 
 import msgspec
 
+from outrider.base.errors import InputError
 from outrider.catalogue.faults import FAULTS, ResponseName
 from outrider.config.detection import DetectionSection, ReadingLimits, check_positive
-from outrider.errors import InputError
 from outrider.signals import JobOwner
 
 Mode = Literal["observe", "advise", "act"]

@@ -11,9 +11,12 @@ from pathlib import Path
 
 import msgspec
 
+from outrider.base.errors import InputError
+from outrider.base.shell_commands import outrider_command
+from outrider.base.system.atomic_files import replace_file
+from outrider.base.user_text import decode
 from outrider.config.paths import SitePath
-from outrider.errors import InputError
-from outrider.formats import check_format, marked_format
+from outrider.model.formats import check_format, marked_format
 from outrider.protocol.credentials import (
     CREDENTIAL_FORMAT,
     EVERY_NODE,
@@ -21,9 +24,6 @@ from outrider.protocol.credentials import (
     NodeCredential,
     issue_credential,
 )
-from outrider.shell_commands import outrider_command
-from outrider.system.atomic_files import replace_file
-from outrider.user_text import decode
 
 
 class Team(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -13,9 +13,9 @@ from outrider.config.detection import DetectionSection
 from outrider.config.loader import build_sections, read_toml
 from outrider.config.paths import resolve_paths
 from outrider.config.policy import Policy, PolicySection
-from outrider.formats import refusal
+from outrider.model.formats import refusal
+from outrider.model.timeout_order import SiteTimeouts
 from outrider.signals import JobOwner
-from outrider.timeout_order import SiteTimeouts
 
 #: The newest number that a release has written as `[site] format`.
 FORMAT: Final = 3

@@ -7,7 +7,7 @@ from msgspec import Struct
 from outrider.config.paths import SitePath
 
 if TYPE_CHECKING:
-    from outrider.system.tls import EventLog, ReloadingContext
+    from outrider.base.system.tls import EventLog, ReloadingContext
 
 #: First ports of witnesses on one machine; 9470 to 9479 are the agent's.
 HTTP_PORT: Final = 9481
@@ -85,7 +85,7 @@ class Member(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         """
         if not self.tls_cert:
             return None
-        from outrider.system.tls import client_context
+        from outrider.base.system.tls import client_context
 
         own = (self.tls_node_cert, self.tls_node_key) if as_node else ("", "")
         return client_context(self.tls_ca, log, *own)

@@ -14,11 +14,11 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.seed import isolate_rng
 
 import outrider
+from outrider.base.rank_environment import number_of
 from outrider.integrations.hooks import call_after, call_before
 from outrider.integrations.lightning_checkpoints import CheckpointStates
 from outrider.integrations.lightning_epoch_end import EpochEnd
 from outrider.integrations.trackers import continue_wandb_run
-from outrider.rank_environment import number_of
 from outrider.sdk import attaching
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.settings import RankIdentity

@@ -22,6 +22,8 @@ from transformers.trainer_callback import (
 )
 
 import outrider
+from outrider.base.rank_environment import job_name
+from outrider.base.system.atomic_files import replace_file
 from outrider.integrations.hooks import call_before, with_seed
 from outrider.integrations.trackers import continue_wandb_run
 from outrider.integrations.transformers_state import (
@@ -32,7 +34,6 @@ from outrider.integrations.transformers_state import (
 )
 from outrider.protocol.area import SharedFile
 from outrider.protocol.resume_trace import check_folder
-from outrider.rank_environment import job_name
 from outrider.sdk.agent_connection import EarlyAgentQuery
 from outrider.sdk.attaching import next_identity
 from outrider.sdk.log import info, warn_once
@@ -45,7 +46,6 @@ from outrider.sdk.state.run_identity import CONTINUE_VARIABLE, continues_any
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.fence import DAMAGE_ERRORS
 from outrider.snapshots.rollback import Rollbacks
-from outrider.system.atomic_files import replace_file
 
 #: The file that a Trainer reads its step from.
 _STATE_FILE = "trainer_state.json"

@@ -17,8 +17,13 @@ from typing import Final
 
 import msgspec
 
+from outrider.base.rank_environment import MEMORY_DIR, RUN_DIR
+from outrider.base.system.own_job import own_owner
+from outrider.base.system.safe_paths import check_listener
 from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.messages import RestartOrder, Start
+from outrider.model.restart_phases import RestartPhases
+from outrider.model.timeout_order import SiteTimeouts
 from outrider.protocol.local_socket.launcher import (
     ClientLine,
     ExitReport,
@@ -32,12 +37,7 @@ from outrider.protocol.local_socket.launcher import (
 )
 from outrider.protocol.local_socket.rank import Rejection
 from outrider.protocol.wire import UNREADABLE
-from outrider.rank_environment import MEMORY_DIR, RUN_DIR
-from outrider.restart_phases import RestartPhases
 from outrider.signals import JobOwner, NodeCheckResult
-from outrider.system.own_job import own_owner
-from outrider.system.safe_paths import check_listener
-from outrider.timeout_order import SiteTimeouts
 
 #: Messages kept while the agent does not run.
 PENDING_MAX: Final = 1024

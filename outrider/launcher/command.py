@@ -24,11 +24,8 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
 
 import click
 
-from outrider.errors import InputError
-from outrider.launcher import numa_binding
-from outrider.launcher.agent_link import default_socket
-from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
-from outrider.rank_environment import (
+from outrider.base.errors import InputError
+from outrider.base.rank_environment import (
     RANK_VARIABLES,
     first_attempt_in,
     job_name,
@@ -36,8 +33,11 @@ from outrider.rank_environment import (
     number_of,
     start_of,
 )
-from outrider.shell_commands import outrider_command
-from outrider.system.linux import die_with_parent
+from outrider.base.shell_commands import outrider_command
+from outrider.base.system.linux import die_with_parent
+from outrider.launcher import numa_binding
+from outrider.launcher.agent_link import default_socket
+from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 
 if TYPE_CHECKING:
     from outrider.launcher.launch_plan import LaunchOptions

@@ -6,7 +6,7 @@ I/O. Times are monotonic seconds of the launcher in which the coordinator runs.
 A rank that fails ends the attempt of all ranks, because the others only wait for it. Where the site
 restarts jobs, its controller decides and the coordinator carries out its order; the survivors save
 their last step until that arrives. If no order comes, the coordinator decides with the same
-placement function, failure record and budget (`outrider.recovery`), and with the contents of the
+placement function, failure record and budget (`outrider.model.recovery`), and with the contents of the
 last order.
 
 The waits for an order and for ranks to end last longer while a rank is writing a snapshot.
@@ -24,6 +24,7 @@ from typing import Final, assert_never
 
 from msgspec.structs import replace
 
+from outrider.base.rank_environment import first_attempt_in, start_of_attempt
 from outrider.launcher import coordinator_text
 from outrider.launcher.checkpoint_guard import restart_refusal, restart_warning
 from outrider.launcher.deputies import DEPUTIES, start_parts
@@ -50,9 +51,8 @@ from outrider.launcher.messages import (
 from outrider.launcher.own_restarts import Failure, OwnRestarts
 from outrider.launcher.restart_times import DowntimeClock
 from outrider.launcher.slot_placement import SlotPlacement
+from outrider.model.recovery.failure_record import FailureRecord
 from outrider.protocol.wire import Placement
-from outrider.rank_environment import first_attempt_in, start_of_attempt
-from outrider.recovery.failure_record import FailureRecord
 from outrider.snapshots.fixed_size import FixedSize
 
 #: Time for the other ranks' failures to arrive, so that a lost node is known as such, seconds.

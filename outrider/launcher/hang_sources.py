@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from outrider.rank_environment import DUMP_FILES, DUMP_PIPE, RAS_ADDRESS
+from outrider.base.rank_environment import DUMP_FILES, DUMP_PIPE, RAS_ADDRESS
 
 
 class HangSources:

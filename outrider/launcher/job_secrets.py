@@ -24,12 +24,12 @@ from typing import Final
 
 import msgspec
 
-from outrider.formats import refusal
+from outrider.base.system.atomic_files import temporary_beside
+from outrider.base.system.safe_paths import check_listener
+from outrider.model.formats import refusal
 from outrider.protocol.local_socket.launcher import LauncherAnswer, LauncherHello, encode
 from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots.layout import job_folder
-from outrider.system.atomic_files import temporary_beside
-from outrider.system.safe_paths import check_listener
 
 #: The variable of `--secret-file`, and its two values that name no file.
 SECRET_VARIABLE: Final = "OUTRIDER_SECRET_FILE"  # noqa: S105 - not a secret

@@ -14,15 +14,15 @@ from pathlib import Path
 from string import Template
 from typing import Final, Literal
 
-from outrider.errors import InputError
-from outrider.job_keys import spare_comment
+from outrider.base.errors import InputError
+from outrider.base.hostlist import expand
+from outrider.base.rank_environment import OWNER_VARIABLES, number_of, start_of_attempt
+from outrider.base.system.site_commands import scontrol
 from outrider.launcher.job_plan import JobPlan
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.launcher.messages import Preflight
 from outrider.launcher.parent_job import PARENT_VARIABLE, parent_name
-from outrider.parsers.text.hostlist import expand
-from outrider.rank_environment import OWNER_VARIABLES, number_of, start_of_attempt
-from outrider.system.site_commands import scontrol
+from outrider.model.job_keys import spare_comment
 
 #: Port at which the first launcher coordinates, as with torchrun.
 PORT: Final = 29400

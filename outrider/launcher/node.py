@@ -18,7 +18,8 @@ from typing import Any, Final, assert_never
 import msgspec
 from msgspec.structs import replace
 
-from outrider import timeout_order
+from outrider.base.system.linux import free_ports
+from outrider.base.system.site_commands import scontrol
 from outrider.launcher import parent_job
 from outrider.launcher.agent_link import AgentLink, exit_line
 from outrider.launcher.awake_clock import AwakeClock
@@ -59,11 +60,10 @@ from outrider.launcher.start_observer import StartObserver
 from outrider.launcher.supervisor_link import SupervisorLink
 from outrider.launcher.threads import in_thread
 from outrider.launcher.transport import PING_SECONDS, SILENT_SECONDS, TICK_SECONDS, LauncherError
+from outrider.model import timeout_order
 from outrider.protocol.lost_ranks import WRITER_COMMAND, LostRanks, WrittenSnapshot
 from outrider.protocol.start_times import Mark
 from outrider.snapshots.layout import job_folder
-from outrider.system.linux import free_ports
-from outrider.system.site_commands import scontrol
 
 #: Launchers that report a change of the job's spares to their agents.
 REPORTERS: Final = 3

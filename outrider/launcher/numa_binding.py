@@ -9,7 +9,7 @@ import subprocess
 import sys
 from typing import Final
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.launcher.rank_start import INTERPRETER
 
 MODES: Final = ("node", "socket", "exclusive", "core-complex")

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.parsers.text.leak_reports import is_leak_report
 
 #: Last lines of a failed rank in the summary, and the bytes in which they are searched.

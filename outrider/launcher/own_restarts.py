@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from outrider.base.shell_commands import outrider_command
 from outrider.launcher import coordinator_text
 from outrider.launcher.checkpoint_guard import restart_refusal
 from outrider.launcher.job_plan import JobPlan
@@ -11,9 +12,8 @@ from outrider.launcher.membership import Membership
 from outrider.launcher.messages import Layout, StepRange
 from outrider.launcher.repeated_errors import HELPED_SECONDS, incurable_message
 from outrider.launcher.slot_placement import SlotPlacement
-from outrider.recovery.failure_record import NodeFailure
-from outrider.recovery.restart_budget import AttemptSteps, FailureCount, UnnumberedSteps
-from outrider.shell_commands import outrider_command
+from outrider.model.recovery.failure_record import NodeFailure
+from outrider.model.recovery.restart_budget import AttemptSteps, FailureCount, UnnumberedSteps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,7 +55,7 @@ class RestartVerdict(NamedTuple):
 
 
 class OwnRestarts:
-    """Spends the job's budget (`outrider.recovery.restart_budget`) on restarts that can help."""
+    """Spends the job's budget (`outrider.model.recovery.restart_budget`) on restarts that can help."""
 
     def __init__(
         self,

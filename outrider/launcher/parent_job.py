@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from outrider.system.site_commands import SCONTROL_SECONDS, run_command
+from outrider.base.system.site_commands import SCONTROL_SECONDS, run_command
 
 #: The spare's script sets this to the id of that job, and its cluster if Slurm names one.
 PARENT_VARIABLE: Final = "OUTRIDER_PARENT_JOB"

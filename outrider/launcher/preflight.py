@@ -14,13 +14,13 @@ from typing import Final
 
 import msgspec
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
+from outrider.base.system.linux import die_with_parent
 from outrider.launcher.agent_link import report_preflight
 from outrider.launcher.job_plan import NO_NODE
 from outrider.launcher.launch_plan import LaunchOptions, allocated_nodes, endpoint_text
 from outrider.launcher.messages import Preflight
 from outrider.signals import NodeCheckResult
-from outrider.system.linux import die_with_parent
 
 #: Distance of the check's port from the launchers', so that neither side meets the other.
 PORT_OFFSET: Final = 1000

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from outrider.base.system.linux import memory_file
 from outrider.launcher.awake_clock import AwakeClock
 from outrider.launcher.checkpoint_use import CheckpointEvidence, read_evidence
 from outrider.launcher.imports.record import ImportRecord
@@ -23,7 +24,6 @@ from outrider.protocol.launcher_notes import (
     read_notes,
 )
 from outrider.protocol.start_times import Mark, Moment, clear_marks, read_marks, read_steps
-from outrider.system.linux import memory_file
 
 #: A rank whose snapshot made no progress for this long is not writing, seconds.
 STALLED_SECONDS: Final = 5.0

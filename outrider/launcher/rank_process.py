@@ -19,6 +19,7 @@ import types
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NoReturn
 
+from outrider.base.system.linux import show_command_line
 from outrider.launcher.checkpoint_use import CheckpointUse
 from outrider.launcher.compile_caches import folders_in_use
 from outrider.launcher.imports.hooks import IMPORT_SYSTEM, ImportHooks, ImportObserver
@@ -27,10 +28,9 @@ from outrider.launcher.imports.preloaded import LoadedStep, PreloadedImports
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.imports.recorder import ImportRecorder
 from outrider.launcher.rank_start import Preparation, RankStart
+from outrider.model.timeout_order import SiteTimeouts, collective_warnings
 from outrider.protocol.start_times import Mark, begin_marks, set_mark
 from outrider.sdk import torch_patches
-from outrider.system.linux import show_command_line
-from outrider.timeout_order import SiteTimeouts, collective_warnings
 
 #: Asks a rank for its stack. A process without a handler ignores it, and no terminal sends it
 #: to a rank, which is in a session of its own. The agent's signal is another one.

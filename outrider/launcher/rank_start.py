@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, NoReturn
 
-from outrider.system.linux import memory_file
+from outrider.base.system.linux import memory_file
 
 #: `-P`: the current folder hides no module. `-u`: unbuffered, as under torchrun.
 INTERPRETER: Final = (sys.executable, "-u", "-P", "-m")

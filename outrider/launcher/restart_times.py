@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from outrider.launcher.messages import Downtime
+from outrider.model.restart_phases import RestartPhases
 from outrider.protocol.start_times import Mark, Moment
-from outrider.restart_phases import RestartPhases
 
 #: Reports of writing ranks that are further apart belong to different snapshots, seconds.
 _WRITING_GAP_SECONDS: Final = 2.5

@@ -9,8 +9,8 @@ from outrider.launcher import coordinator_text
 from outrider.launcher.job_plan import JobPlan
 from outrider.launcher.membership import Membership
 from outrider.launcher.messages import Layout
-from outrider.recovery.failure_record import FailureRecord, NodeFailure
-from outrider.recovery.placement import place
+from outrider.model.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.model.recovery.placement import place
 from outrider.snapshots.fixed_size import FixedSize
 
 #: How long nodes with a lower rank in the allocation are waited for, seconds.
@@ -18,7 +18,7 @@ ORDER_OF_NODES_SECONDS: Final = 10.0
 
 
 class SlotPlacement:
-    """Gives `outrider.recovery.placement` what the launchers know of their nodes.
+    """Gives `outrider.model.recovery.placement` what the launchers know of their nodes.
 
     Attributes:
         record: the nodes that were first to fail, since the site's last order.

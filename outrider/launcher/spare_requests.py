@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from outrider.system.site_commands import fill, run_command, unsafe_value
+from outrider.base.system.site_commands import fill, run_command, unsafe_value
 
 #: How long the command may take, seconds.
 REQUEST_SECONDS: Final = 60.0

@@ -16,6 +16,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final, NoReturn
 
+from outrider.base.system.linux import memory_file
 from outrider.launcher.imports import process_state
 from outrider.launcher.imports.file_reads import Versions, first_changed
 from outrider.launcher.imports.preloaded import LoadedStep
@@ -23,7 +24,6 @@ from outrider.launcher.imports.record import ImportRecord, digest_of
 from outrider.launcher.imports.replay import Replay
 from outrider.launcher.rank_process import RankProcess, become_script, collector_paused
 from outrider.launcher.rank_start import Preparation, RankStart, exec_standby
-from outrider.system.linux import memory_file
 
 _OOM_SCORE: Final = Path("/proc/self/oom_score_adj")
 

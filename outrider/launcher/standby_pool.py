@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Final
 
+from outrider.base.system.host_memory import free_bytes
 from outrider.launcher.imports.record import ImportRecord, ImportStep
 from outrider.launcher.launch_plan import LaunchOptions
 from outrider.launcher.rank_start import Preparation, RankStart
 from outrider.launcher.rank_variables import OF_ATTEMPT, OF_SLOT, node_variables
-from outrider.system.host_memory import free_bytes
 
 #: The part of the free memory that standbys may take. Copies of the state may need a half.
 MEMORY_SHARE: Final = 0.25

@@ -23,8 +23,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from outrider.base.system.linux import die_with_parent
 from outrider.launcher.rank_start import Preparation, exec_standby
-from outrider.system.linux import die_with_parent
 
 #: Slurm signals every process of a step. The ranks would die with this one, before they saved.
 IGNORED_SIGNALS: Final = set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}

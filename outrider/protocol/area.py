@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from outrider.system.atomic_files import replacing
+from outrider.base.system.atomic_files import replacing
 
 MAGIC: Final = b"OUTRCOPY"
 VERSION: Final = 1

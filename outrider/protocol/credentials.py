@@ -21,7 +21,7 @@ from hmac import compare_digest
 from typing import Final
 from urllib.parse import quote, unquote
 
-#: Of a line of a file. One of a later format begins with `outrider.formats.MARK`, as no name can.
+#: Of a line of a file. One of a later format begins with `formats.MARK`, as no name can.
 CREDENTIAL_FORMAT: Final = 1
 #: First part of a bearer token of one node; other tokens are hexadecimal.
 TOKEN_PREFIX: Final = "node."  # noqa: S105 - not a secret

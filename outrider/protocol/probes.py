@@ -5,8 +5,8 @@ import socket
 from collections.abc import Callable
 from typing import Literal, Protocol
 
+from outrider.base.system.clock import Clock
 from outrider.protocol.wire import NONCE_BYTES, PROBE_ANSWER, probe_question
-from outrider.system.clock import Clock
 
 #: Answers to a probe; see `Prober`.
 Answer = Literal["reply", "mute", "refused", "none"]

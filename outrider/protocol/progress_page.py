@@ -36,9 +36,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from outrider.base.system.atomic_files import replace_file
 from outrider.protocol import cells
 from outrider.protocol.area import SharedFile, map_file
-from outrider.system.atomic_files import replace_file
 
 PAGE_BYTES: Final = 4096
 MAGIC: Final = b"OUTRPAGE"

@@ -8,11 +8,11 @@ I/O; it needs msgspec (extra `cli`).
 from collections.abc import Callable, Iterable
 from hashlib import blake2s
 from hmac import compare_digest
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
-from outrider.system.nesting import (
+from outrider.base.system.nesting import (
     TooDeepError,
 )
 
@@ -31,10 +31,6 @@ STOPPING_LAG: Final = -1.0
 TRIAL_PREFIX: Final = b"trial:"
 TRIAL_ACCEPTED: Final = "accepted"
 
-#: A JSON object whose form another program or a user's file decides: Grafana, Prometheus, Slurm,
-#: Kubernetes, etcd. Only for the module that writes or reads that form; between our own modules,
-#: pass a typed record.
-JsonObject = dict[str, Any]
 
 PROBE_QUESTION: Final = b"OUTRIDER?"
 PROBE_ANSWER: Final = b"OUTRIDER!"

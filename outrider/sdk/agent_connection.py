@@ -16,6 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from outrider.base.rank_environment import AGENT_LOCK, dump_prefix
+from outrider.base.system.own_job import own_owner
+from outrider.base.system.safe_paths import check_listener
 from outrider.protocol.area import SharedFile
 from outrider.protocol.local_socket.rank import (
     RankAnswer,
@@ -26,13 +29,10 @@ from outrider.protocol.local_socket.rank import (
     StackHello,
     encode,
 )
-from outrider.rank_environment import AGENT_LOCK, dump_prefix
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.late_copies import AgentStatus, Silence
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.watch.stack_reporter import report_stacks
-from outrider.system.own_job import own_owner
-from outrider.system.safe_paths import check_listener
 
 #: Events kept while there is no agent; the oldest are dropped.
 _EVENTS_MAX: Final = 500

@@ -3,8 +3,8 @@
 import logging
 import os
 
-from outrider import rank_environment
-from outrider.system import node_peers
+from outrider.base import rank_environment
+from outrider.base.system import node_peers
 
 NOT_SAVED_REMEDY = (
     "Let it load its own checkpoints after a restart, or see 'Which jobs are saved' in docs/sdk.md"

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Literal
 
-from outrider import rank_environment
+from outrider.base import rank_environment
 from outrider.protocol import resume_trace
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from outrider.sdk.log import warn_for_job, warn_once
@@ -67,7 +67,7 @@ class RankIdentity:
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] | None = None) -> RankIdentity:
-        """Read the `OUTRIDER_*` variables and those of launchers (`outrider.rank_environment`)."""
+        """Read the `OUTRIDER_*` variables and those of launchers (`rank_environment`)."""
         table = dict(os.environ if environment is None else environment)
         resume_trace.isolate(table)
         for name in ("RANK", "WORLD_SIZE", "OUTRIDER_ATTEMPT"):

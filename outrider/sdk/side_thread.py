@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from outrider.base.system.threads import checked_thread
 from outrider.protocol import cells, progress_page
 from outrider.protocol.area import EACH_STEP, LAST_CELLS, CopyArea, Label
 from outrider.protocol.local_socket.rank import RankHello
@@ -34,7 +35,6 @@ from outrider.sdk.save.steps_at_risk import NewestSteps, StepsAtRisk, steps_at_r
 from outrider.sdk.settings import why_not_writable
 from outrider.sdk.watch.failures import PeerTimeout, SigtermListener, StallDetector
 from outrider.snapshots.errors import SnapshotError
-from outrider.system.threads import checked_thread
 
 #: Exit codes of a process that the side thread ends.
 EXIT_ORDERED: Final = 75  # EX_TEMPFAIL of sysexits.h: try again

@@ -1,6 +1,6 @@
 """Expected errors of snapshots. Each message is one line."""
 
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
 
 
 class SnapshotError(OutriderError):

@@ -40,7 +40,7 @@ from torch.distributed.checkpoint.planner import (
     WriteItemType,
 )
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.manifest import Fragment
 from outrider.snapshots.restore import SnapshotSet

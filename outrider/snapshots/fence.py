@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from outrider.formats import refusal
+from outrider.model.formats import refusal
 from outrider.snapshots import files
 from outrider.snapshots.digest import seal, unseal
 from outrider.snapshots.errors import LaterReleaseError, SnapshotError, StaleFenceError

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from outrider.system.atomic_files import replace_file, sync_folder, temporary_beside
+from outrider.base.system.atomic_files import replace_file, sync_folder, temporary_beside
 
 Chunk = bytes | memoryview
 #: A long file is synced on the way, each time as much as the storage takes in about this time. A

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import (
     EXTENSION,

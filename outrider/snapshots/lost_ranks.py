@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
 from outrider.protocol.area import EACH_STEP, CopyArea, Label
 from outrider.protocol.lost_ranks import LostRanks, OrderedSnapshot, WrittenSnapshot
 from outrider.snapshots import run_record

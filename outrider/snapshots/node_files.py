@@ -22,12 +22,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
+from outrider.base.system import node_peers
+from outrider.base.system.atomic_files import sync_folder
 from outrider.snapshots import files
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.node_poller import folder_topic
-from outrider.system import node_peers
-from outrider.system.atomic_files import sync_folder
 
 #: How long a rank waits for the files of ranks that train in step with it.
 GATHER_SECONDS = 1.0

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from outrider.base.system import node_peers
 from outrider.snapshots import work_lease
-from outrider.system import node_peers
 
 _READ_BYTES: Final = 1 << 16
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from outrider.formats import refusal
+from outrider.model.formats import refusal
 from outrider.snapshots.digest import unseal
 from outrider.snapshots.errors import LaterReleaseError, RestoreError, SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS, FenceRecord, read_fence

@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from outrider.base.system.atomic_files import replacing
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.layout import MANIFEST, first_run_of, run_folders, step_folders, timeline_of
 from outrider.snapshots.versioned_json import VersionedJson
-from outrider.system.atomic_files import replacing
 
 NAME: Final = "ROLLBACK.json"
 #: Format 1 is one request to the next start of one run, which release 0.3.0 marks as done.

@@ -25,11 +25,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypedDict
 
+from outrider.base.system.host_memory import prefer_huge_pages
 from outrider.snapshots.digest import SLOW_KIND, digest, digest_kind
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import ShardFacts
 from outrider.snapshots.value_types import rebuild, take_apart
-from outrider.system.host_memory import prefer_huge_pages
 
 _LENGTH: Final = struct.Struct("<Q")
 _ALIGN: Final = 64

@@ -18,9 +18,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
+from outrider.base.system.atomic_files import replace_file
+from outrider.base.system.threads import checked_thread
 from outrider.snapshots.fence import DAMAGE_ERRORS
-from outrider.system.atomic_files import replace_file
-from outrider.system.threads import checked_thread
 
 FORMAT: Final = 1
 WRITER: Final = ".writer.json"

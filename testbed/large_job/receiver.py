@@ -16,7 +16,7 @@ from aiohttp import web
 
 from drills.harness.processes import DrillError, until
 from drills.harness.site_client import receiving
-from outrider.system.linux import die_with_parent
+from outrider.base.system.linux import die_with_parent
 
 
 @contextlib.asynccontextmanager

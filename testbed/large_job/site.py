@@ -46,10 +46,10 @@ from drills.harness.settings import (
 from drills.harness.site_client import SiteClient
 from drills.harness.site_processes import SiteProcesses
 from drills.harness.site_secrets import remove_secrets
+from outrider.base.system.linux import die_with_parent
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection, replace_secret
 from outrider.protocol.credentials import AgentCredential
-from outrider.system.linux import die_with_parent
 from testbed.large_job.healthy import GPUS, READINGS, REPETITIONS, leaves
 from testbed.large_job.node import JOB, LargeJobNode, Surroundings
 from testbed.large_job.receiver import receiver

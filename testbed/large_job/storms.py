@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from detectors.core.leader.council import Council
 from detectors.core.witness.engine import Engine
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Action, Decision, Verdict, Vote, WitnessView
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import Signal, SignalData
 from testbed.large_job.healthy import GPUS, NICS, HealthyNode, leaves
 

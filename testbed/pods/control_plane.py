@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from drills.harness.processes import DrillError, end, start, until
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 from testbed.pods.site import API_PORT, API_SERVICE, SERVICE_RANGE, PodSite
 
 #: Longest start of the cluster's parts on a slow, busy machine, seconds.

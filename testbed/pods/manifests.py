@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from drills.harness.training.site import JOB, WITNESSES
+from outrider.base.json_types import JsonObject
+from outrider.base.rank_environment import RUN_DIR
 from outrider.launcher.launch_plan import PORT
-from outrider.protocol.wire import JsonObject
-from outrider.rank_environment import RUN_DIR
 from testbed.pods.images import image_name
 from testbed.pods.site import GPU_LABEL, PodSite
 

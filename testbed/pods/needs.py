@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from testbed.pods.images import SOURCE, archives
 from testbed.pods.node_files import OWN_FOLDERS, cni_folder
 

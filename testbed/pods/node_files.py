@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from drills.harness.cgroups import NodeGroups
-from outrider.topology.in_cluster import SPARE_LABEL
+from outrider.cli.topology.in_cluster import SPARE_LABEL
 from testbed.pods.images import archives, image_name
 from testbed.pods.site import CONTROL_NODE, GPU_LABEL, POD_RANGE, PodSite
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from outrider.protocol.wire import JsonObject
+from outrider.base.json_types import JsonObject
 from testbed.prometheus_history.tsdb_block import Block, Samples
 
 HOUR = 3600

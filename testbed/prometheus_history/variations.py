@@ -17,8 +17,8 @@ from detectors.inspect.context import make_context
 from detectors.inspect.history.from_store import StoreHistory
 from detectors.inspect.history.records import History
 from detectors.prometheus.client import Store, StoreError
+from outrider.base.errors import InputError
 from outrider.config.prometheus import PrometheusSection
-from outrider.errors import InputError
 from testbed.prometheus_history.site import DECOYS, FAULTS, GONE, HOUR, Machine, Planted, Site
 from testbed.prometheus_history.tsdb_block import Samples
 

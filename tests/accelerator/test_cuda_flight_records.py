@@ -14,7 +14,7 @@ from own_process import fork, status_of
 
 from collectors.flight import summarize
 from detectors.core.rules.analysis.collective_waits import head_of_chain
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.launcher.hang_sources import HangSources
 from outrider.parsers.dumps.flight import make_dump, read_pickle
 

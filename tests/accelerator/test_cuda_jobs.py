@@ -15,7 +15,7 @@ from own_process import fork, run_ranks
 
 from drills.harness.ports import free_port
 from drills.job import train
-from outrider.system.linux import die_with_parent
+from outrider.base.system.linux import die_with_parent
 
 pytestmark = pytest.mark.real
 

@@ -14,11 +14,11 @@ import pytest
 from alerts.page_text import Page, _redacted
 from alerts.redact import Redactor
 from alerts.targets.notify import NotifySender
+from outrider.base.shell_commands import COMMAND_IN_TEXT
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
-from outrider.outage_text import restart_advice
-from outrider.refusals import parse_refusal
-from outrider.shell_commands import COMMAND_IN_TEXT
+from outrider.incidents.outage_text import restart_advice
+from outrider.model.refusals import parse_refusal
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # apprise's own
 SLACK = "slack://T0000000A/B0000000B/" + "c" * 24

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from alerts.targets.command import CommandSender
+from outrider.base.system.site_commands import run_command
 from outrider.config.targets import CommandTarget
-from outrider.system.site_commands import run_command
 from testbed.deliveries import row
 
 #: Starts a process that outlives it and keeps its output open, like ssh's shared connection.

@@ -3,9 +3,9 @@
 import pytest
 
 from alerts.registry import make_senders
+from outrider.base.errors import InputError
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import ExtensionTarget
-from outrider.errors import InputError
 from testbed.deliveries import row
 
 MODULE = """

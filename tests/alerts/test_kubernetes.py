@@ -102,7 +102,7 @@ async def test_the_restart_of_one_trial_of_a_sweep_spares_the_others(start, move
 
 async def test_stops_reading_endless_list(start, monkeypatch) -> None:
     kube, scheduler = await start()
-    monkeypatch.setattr("outrider.system.kubernetes.LIST_CHUNKS_MAX", 5)
+    monkeypatch.setattr("outrider.base.system.kubernetes.LIST_CHUNKS_MAX", 5)
     monkeypatch.setattr(
         kube,
         "_serve",

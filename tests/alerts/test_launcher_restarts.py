@@ -13,7 +13,7 @@ from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.protocol import Control, OutboxRow
 from outrider.config.alerts import AlertsConfig, SpareCheck
 from outrider.config.targets import Target
-from outrider.recovery.restart_budget import FailureCount, FirstStep
+from outrider.model.recovery.restart_budget import FailureCount, FirstStep
 from testbed.deliveries import Leader, Receiver, row, until
 from testbed.stored_incidents import encoded
 

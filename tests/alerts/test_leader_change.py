@@ -17,7 +17,7 @@ from detectors.ledger import make_ledger, statements
 from detectors.ledger.protocol import Commit, Ledger
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
+from outrider.model.fleet import Fleet, Job, Node
 
 FLEET = Fleet(
     nodes=tuple(Node(node=f"n{number}", rack=f"r{number % 2}") for number in range(8)),

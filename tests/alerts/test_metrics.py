@@ -13,10 +13,10 @@ from alerts.deliverer import DelivererMetrics
 from detectors.ledger.protocol import LedgerError
 from detectors.witness.api import server
 from drills.harness.ports import free_port
+from outrider.base.errors import InputError
 from outrider.config.alerts import AlertsConfig
-from outrider.errors import InputError
 from outrider.incidents import ResultDetail
-from outrider.metrics import METRICS
+from outrider.model.metrics import METRICS
 from testbed.deliveries import Leader, row
 
 

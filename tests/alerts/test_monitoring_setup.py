@@ -19,8 +19,8 @@ from click.testing import CliRunner
 from test_alertmanager import Pager
 
 from alerts.commands import rules
-from detectors.operators.up import write_starter
 from drills.harness.ports import free_port
+from outrider.cli.operators.up import write_starter
 from testbed.deliveries import until
 
 ROOT = Path(__file__).parents[2]

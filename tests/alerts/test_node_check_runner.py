@@ -11,12 +11,12 @@ from alerts.node_checks import NodeCheckRunner, result_signal
 from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.webhook_schema import Data
 from detectors.core.leader.council_state import NodeCheck
+from outrider.base.errors import InputError
+from outrider.base.system.site_commands import CommandResult, run_command
 from outrider.config.alerts import SpareCheck
 from outrider.config.site import read_config
-from outrider.errors import InputError
 from outrider.incidents import Replace
 from outrider.signals import Signal
-from outrider.system.site_commands import CommandResult, run_command
 from testbed.deliveries import Leader, until
 
 SCRIPT = """case {node} in

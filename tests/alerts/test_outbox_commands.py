@@ -33,11 +33,11 @@ from alerts.targets.webhook import signed_headers
 from alerts.webhook_schema import read_message, schema_text
 from detectors.ledger import make_ledger
 from detectors.ledger.views import IncidentView, read_view
+from outrider.base.errors import InputError
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig, Redaction
 from outrider.config.ledger import LedgerSection
 from outrider.config.targets import NotifyTarget
-from outrider.errors import InputError
 from outrider.incidents import ResultDetail
 from testbed.deliveries import SECRET, Leader, body, row
 from testbed.stored_incidents import encoded

@@ -47,10 +47,10 @@ from alerts.schedulers.slurm_api import (
 )
 from alerts.webhook_schema import Data
 from detectors.ledger.protocol import LedgerError
+from outrider.base.hostlist import expand
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import HostsTarget, KubernetesTarget, SlurmTarget
 from outrider.incidents import Replace
-from outrider.parsers.text.hostlist import expand
 from outrider.protocol.wire import Placement
 from testbed.deliveries import row
 

@@ -25,7 +25,7 @@ from detectors.witness.intake.scheduler_stops import suspension_signal
 from drills.harness.slurm import SlurmCluster, slurm_major_version
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import Replace
-from outrider.job_keys import spare_comment
+from outrider.model.job_keys import spare_comment
 from testbed.deliveries import until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]

@@ -19,8 +19,8 @@ from detectors.witness.webhook_bodies import copy_orders
 from drills.harness.core_cluster import Cluster
 from outrider.config.policy import Policy
 from outrider.config.targets import SlurmTarget
-from outrider.fleet import Job
 from outrider.incidents import CopyRequest
+from outrider.model.fleet import Job
 
 TARGET = SlurmTarget(name="slurm", rank_map_dir="/")
 JOB = Job(job="j1", launch="17", slots=(("n1", 0),))

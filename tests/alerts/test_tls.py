@@ -12,8 +12,8 @@ from tls_files import authority, signed
 
 from alerts.redact import Redactor
 from alerts.targets.webhook import WebhookSender
+from outrider.base.errors import InputError
 from outrider.config.targets import Target
-from outrider.errors import InputError
 from testbed.deliveries import row
 
 pytestmark = pytest.mark.real

@@ -16,11 +16,11 @@ from tls_files import Caller, Heard, authority, serial_of, signed
 from alerts.deliverer import DelivererMetrics
 from detectors.witness.service import Witness
 from drills.harness.ports import free_port
+from outrider.base.system import tls
+from outrider.base.system.tls import client_context, server_context
 from outrider.config.alerts import AlertsConfig
 from outrider.config.security import read_secrets, write_secret
 from outrider.config.site import read_config
-from outrider.system import tls
-from outrider.system.tls import client_context, server_context
 from testbed.deliveries import Leader
 
 pytestmark = pytest.mark.real

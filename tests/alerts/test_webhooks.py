@@ -6,7 +6,7 @@ import time
 import pytest
 
 from alerts.targets.webhook import WebhookVerificationError, read_secrets, signed_headers, verify
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 OLD, NEW = (base64.b64encode(bytes([byte]) * 24).decode() for byte in (1, 2))
 BODY = '{"type":"incident.confirmed"}'

@@ -13,16 +13,16 @@ from tls_files import authority, openssl, signed
 from alerts.schedulers.witness_client import SignalSender
 from collectors.agent.uplink.spool import Spool
 from collectors.agent.uplink.transport import WitnessLink
-from detectors.operators.doctor import request_orders
 from detectors.witness.api import server
 from detectors.witness.api.client import Client
+from outrider.base.errors import InputError, OutriderError
+from outrider.base.system.tls import client_context, server_context
+from outrider.cli.operators.doctor import request_orders
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import Config, read_config
 from outrider.config.witness import Member, WitnessSection
-from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import encode_acknowledgement, encode_orders
 from outrider.signals import Signal, decode_batch
-from outrider.system.tls import client_context, server_context
 from testbed.deliveries import until
 
 pytestmark = pytest.mark.real

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from outrider.base.errors import InputError
 from outrider.catalogue import FAULTS, RESPONSES
 from outrider.catalogue.codes import CodeBook, read_code
+from outrider.catalogue.entries import runbook
 from outrider.catalogue.nccl import find_library_error, library_errors
 from outrider.catalogue.own_alerts import OWN_ALERTS
+from outrider.cli.explain.command import explain, runbooks
 from outrider.config.catalogue import CatalogueSection, CodeOverride
-from outrider.errors import InputError
-from outrider.explain.command import explain, runbooks
-from outrider.explain.entries import runbook
 from outrider.parsers.kernel.sxid import parse_sxid
 from outrider.parsers.kernel.xid import parse_xid
 from outrider.parsers.training.nccl_rules import IB_STATUS

@@ -7,10 +7,10 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
+from outrider.base.errors import InputError
 from outrider.catalogue import FAULTS
 from outrider.catalogue.message_book import MESSAGES, KnownMessage, MessageBook, MessageEntry
-from outrider.errors import InputError
-from outrider.explain.command import explain
+from outrider.cli.explain.command import explain
 from outrider.parsers.kernel.kernel_log import KernelLog, relevant_lines
 from outrider.parsers.training.scanner import Scanner
 

@@ -25,8 +25,8 @@ from drills.chaos.story import shrink
 from drills.chaos.weeks import make_own_week, make_plain_week, make_week
 from outrider.launcher.coordinator import Coordinator
 from outrider.launcher.job_plan import JobPlan
-from outrider.node_conditions import NodeCondition, Removal, ServiceState
-from outrider.recovery.failure_record import FailureRecord
+from outrider.model.node_conditions import NodeCondition, Removal, ServiceState
+from outrider.model.recovery.failure_record import FailureRecord
 
 #: Seed -> the bug that it has found. Many have no other test, so the seeds are not sampled.
 FOUND = {

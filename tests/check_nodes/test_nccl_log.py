@@ -2,7 +2,7 @@
 
 import pytest
 
-from outrider.check_nodes.nccl_log import transports, with_last_error
+from outrider.cli.check_nodes.nccl_log import transports, with_last_error
 
 HEAD = "n1:7:9 [0] NCCL INFO "
 

@@ -7,14 +7,14 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from outrider.check_nodes.criteria import Criteria
-from outrider.check_nodes.output import as_json, as_text, node_results
-from outrider.check_nodes.parts import CheckedPart, SlowParts
-from outrider.check_nodes.ports import PORTS_FACT, rated_speed
-from outrider.check_nodes.procedure import Procedure
-from outrider.check_nodes.records import SOCKETS, Inventory, WorkOutcome
-from outrider.errors import OutriderError
-from outrider.fleet import Node
+from outrider.base.errors import OutriderError
+from outrider.cli.check_nodes.criteria import Criteria
+from outrider.cli.check_nodes.output import as_json, as_text, node_results
+from outrider.cli.check_nodes.parts import CheckedPart, SlowParts
+from outrider.cli.check_nodes.ports import PORTS_FACT, rated_speed
+from outrider.cli.check_nodes.procedure import Procedure
+from outrider.cli.check_nodes.records import SOCKETS, Inventory, WorkOutcome
+from outrider.model.fleet import Node
 from testbed.simulated_node_check import FAULTS, LINK_SPEED, CollidingFabric, SimulatedNodes
 
 DEAD = WorkOutcome(failure="no result within 60 s")

@@ -16,16 +16,16 @@ from support.time_limits import patient
 
 from drills.harness.emulated_node import EmulatedNode
 from drills.harness.ports import free_port
-from outrider.check_nodes.link_inventory import active_rates_gbps
-from outrider.check_nodes.ports import encode_ports
+from outrider.cli.check_nodes.link_inventory import active_rates_gbps
+from outrider.cli.check_nodes.ports import encode_ports
 from outrider.cli.shell import main
 
 ANY_SPEED = ["--min-gpu-speed=0", "--min-link-speed=0", "--timeout=3600", "--join-timeout=3600"]
-FEWEST_RUNS = {"outrider.check_nodes.workloads:MEASURE_SECONDS": 0}
+FEWEST_RUNS = {"outrider.cli.check_nodes.workloads:MEASURE_SECONDS": 0}
 #: A node's time to join passes while it tries the first endpoint, and when two have joined it.
 TIME_PASSES = """
 import asyncio, time
-from outrider.check_nodes import coordinator, roles
+from outrider.cli.check_nodes import coordinator, roles
 take_part, accept = roles.take_part, coordinator.CheckCoordinator._accept
 
 def skip_an_hour():
@@ -150,14 +150,14 @@ def test_a_node_that_reaches_no_majority_blames_nobody():
 )
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 def test_a_hang_a_crash_and_an_error_of_a_worker_are_results(monkeypatch, test, seconds, failure):
-    from outrider.check_nodes.workers import run_in_worker
+    from outrider.cli.check_nodes.workers import run_in_worker
 
-    monkeypatch.setattr("outrider.check_nodes.workers.EXIT_SECONDS", SECONDS)
+    monkeypatch.setattr("outrider.cli.check_nodes.workers.EXIT_SECONDS", SECONDS)
     assert asyncio.run(run_in_worker(test, seconds)).failure.startswith(failure)
 
 
 def test_a_node_of_another_release_gets_no_verdict(monkeypatch, capsys):
-    monkeypatch.setattr("outrider.check_nodes.member.CHECK_FORMAT", 1)
+    monkeypatch.setattr("outrider.cli.check_nodes.member.CHECK_FORMAT", 1)
     with pytest.raises(SystemExit, match=r"^2$"):
         main(["check-nodes", "--cpu", "--join-timeout=0.3"])
     assert "only 0 of 1 nodes joined" in capsys.readouterr().err
@@ -175,7 +175,7 @@ def test_only_active_rdma_ports_count(tmp_path):
 
 
 def test_a_rail_whose_port_is_down_is_not_tested_over_sockets(tmp_path, monkeypatch):
-    from outrider.check_nodes import link_inventory, workloads
+    from outrider.cli.check_nodes import link_inventory, workloads
 
     (tmp_path / "hca0").mkdir()
     monkeypatch.setattr(link_inventory, "RDMA_DEVICES", tmp_path)
@@ -200,7 +200,7 @@ def test_only_nvlinks_to_switches_have_a_rate_and_a_lone_board_has_no_domain(
     emulated, links, speed
 ):
     emulated.gpus.set(field147=links, field90=25000, fabric__state=3)
-    code = "from outrider.check_nodes.link_inventory import *; print(read_nvlinks())"
+    code = "from outrider.cli.check_nodes.link_inventory import *; print(read_nvlinks())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == f"{('', speed)}\n"
 
 

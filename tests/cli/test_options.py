@@ -11,8 +11,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from detectors.operators.up import write_starter
-from outrider.cli.options import DEFAULT_CONFIG
+from outrider.base.command_line.options import DEFAULT_CONFIG
+from outrider.cli.operators.up import write_starter
 from outrider.cli.shell import main
 
 POINTS = {point.name: point for point in entry_points(group="outrider.commands")}

@@ -8,8 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from detectors.ledger.views import AuditView, IncidentView, StatusView, read_view
-from detectors.operators.terminal_output import print_audit, print_incident, print_status
-from outrider.cli.shell import main, make_visible
+from outrider.base.command_line.escapes import make_visible
+from outrider.cli.operators.terminal_output import print_audit, print_incident, print_status
+from outrider.cli.shell import main
 
 
 @pytest.mark.slow

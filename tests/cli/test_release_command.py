@@ -6,8 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.ledger import views
-from detectors.operators import commands, node_lists
-from outrider.node_conditions import DRAINED_BY_OTHERS, ServiceState
+from outrider.cli.operators import commands, node_lists
+from outrider.model.node_conditions import DRAINED_BY_OTHERS, ServiceState
 
 
 @pytest.mark.parametrize(

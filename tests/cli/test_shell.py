@@ -7,9 +7,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from outrider.base.errors import OutriderError
 from outrider.cli import shell
 from outrider.cli.shell import GENERATORS, GROUPS, MORE, OTHER, main, outrider
-from outrider.errors import OutriderError
 
 SHOWN = [name for commands in GROUPS.values() for line in commands for name in line.split(", ")]
 
@@ -51,7 +51,7 @@ def test_commands_of_other_packages_are_listed_even_if_they_cannot_be_imported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     broken = EntryPoint("broken", "no_such_package.anywhere:command", "outrider.commands")
-    foreign = EntryPoint("zebra", "outrider.explain.command:explain", "outrider.commands")
+    foreign = EntryPoint("zebra", "outrider.cli.explain.command:explain", "outrider.commands")
     monkeypatch.setattr(shell, "find_entry_points", lambda: {"broken": broken, "zebra": foreign})
     text = help_text()
     assert OTHER in text and "zebra" in text

@@ -14,18 +14,18 @@ import pytest
 from rich.text import Text
 
 from detectors.inspect.output.terminal_text import _with_names
-from detectors.operators import terminal_output
-from detectors.operators.commands import maintenance, restart
-from outrider.catalogue import FAULTS
-from outrider.outage_text import restart_advice
-from outrider.refusals import ActionRefusal, RefusalKind
-from outrider.shell_commands import (
+from outrider.base.shell_commands import (
     COMMAND_IN_TEXT,
     fill_in,
     outrider_command,
     quote,
     without_characters,
 )
+from outrider.catalogue import FAULTS
+from outrider.cli.operators import terminal_output
+from outrider.cli.operators.commands import maintenance, restart
+from outrider.incidents.outage_text import restart_advice
+from outrider.model.refusals import ActionRefusal, RefusalKind
 from outrider.signals import Subject
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -119,7 +119,7 @@ _WITH_A_VALUE = re.compile(
     r"(?: [-\w./]+)*[ =]['\"]?(?:\$?\{|%s)"
 )
 #: It suggests entries of the catalogue, whose names are written as arguments there.
-_WITHOUT_NAMES = ROOT / "outrider/explain/command.py"
+_WITHOUT_NAMES = ROOT / "outrider/cli/explain/command.py"
 
 
 def with_gaps(node: ast.AST) -> str:
@@ -167,4 +167,4 @@ def test_no_command_is_built_without_the_functions_that_quote() -> None:
     ]
     for path in CONSOLE.glob("*.js"):
         found += [(path.name, match) for match in _WITH_A_VALUE.findall(path.read_text())]
-    assert found == [], "use outrider.shell_commands, or commands.js in the console"
+    assert found == [], "use outrider.base.shell_commands, or commands.js in the console"

@@ -2,8 +2,8 @@
 
 import pytest
 
-from outrider.errors import InputError
-from outrider.time_spans import moment
+from outrider.base.errors import InputError
+from outrider.base.time_spans import moment
 
 NOW = 1_800_000_000.0
 

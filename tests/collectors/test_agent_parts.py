@@ -22,8 +22,8 @@ from collectors.runtime.discovery import DiscoveredCollectors
 from collectors.runtime.fork_server import restart_fork_server
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, read_exit_code
 from collectors.runtime.types import ChangeFilter, CollectorContext, Counters, RateLimiter
+from outrider.base.pci_addresses import normal_pci
 from outrider.config.collectors import CollectorsSection
-from outrider.pci_addresses import normal_pci
 from outrider.protocol.cells import SideCell, TrainerCell
 from outrider.protocol.probes import classify
 from outrider.protocol.wire import Order

@@ -24,8 +24,8 @@ from collectors.agent.uplink.spool import read_segment
 from drills.harness.emulated_node import EmulatedNode
 from outrider.config.security import write_secret
 from outrider.launcher.agent_link import AgentLink, report_preflight
+from outrider.model.restart_phases import RestartPhases
 from outrider.protocol import area, progress_page
-from outrider.restart_phases import RestartPhases
 from testbed.fake_witness import AgentClient
 
 pytestmark = pytest.mark.real

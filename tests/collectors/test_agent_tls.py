@@ -13,7 +13,7 @@ import pytest
 from agent_site import Site
 from tls_files import Caller, authority, serial_of, signed
 
-from outrider.system.tls import server_context
+from outrider.base.system.tls import server_context
 
 pytestmark = pytest.mark.real
 

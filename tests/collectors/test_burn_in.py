@@ -7,8 +7,8 @@ import pytest
 from support.launchers import SECONDS
 from support.time_limits import patient
 
-from detectors.operators.doctor import run_burn_in
 from drills.harness.emulated_node import EmulatedNode
+from outrider.cli.operators.doctor import run_burn_in
 from outrider.config.site import read_config
 
 pytestmark = [
@@ -41,7 +41,7 @@ def test_verdict(
     elif case == "no driver, no load":
         node.gpus.set_init(9)
         load = "no-such-load"
-    monkeypatch.setattr("detectors.operators.doctor.CHILD_SECONDS", SECONDS)
+    monkeypatch.setattr("outrider.cli.operators.doctor.CHILD_SECONDS", SECONDS)
     for name, value in (node.environment() | patient()).items():
         monkeypatch.setenv(name, value)
     (path := tmp_path / "site.toml").write_text(

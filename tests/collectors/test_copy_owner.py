@@ -15,11 +15,11 @@ from collectors.agent.copies.partner_store import CopyStore
 from collectors.agent.jobs import ranks as ranks_module
 from collectors.agent.jobs.job_owners import JobOwners
 from collectors.agent.jobs.ranks import RankManager
+from outrider.base.system.clock import ManualClock
 from outrider.protocol import area, cells, progress_page
 from outrider.protocol.local_socket.launcher import ExitReport
 from outrider.protocol.local_socket.rank import RankEvent
 from outrider.protocol.wire import Order
-from outrider.system.clock import ManualClock
 
 COPY_BYTES = 8192
 AREA_BYTES = area.area_bytes(COPY_BYTES)

@@ -11,8 +11,8 @@ from collectors.agent.jobs import lost_ranks
 from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.ranks import RankManager
 from collectors.runtime.pidfd import process_start_ticks
+from outrider.base.system.clock import ManualClock
 from outrider.protocol.wire import Order
-from outrider.system.clock import ManualClock
 
 
 def manager(table, partner):

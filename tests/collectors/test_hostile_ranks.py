@@ -23,10 +23,10 @@ from collectors.agent.jobs.local_socket import (
     JOB_NAMES_MAX,
     RANK_KINDS,
 )
+from outrider.base.system.linux import F_ADD_SEALS, F_SEAL_WRITE
 from outrider.protocol import area, progress_page
 from outrider.protocol.cells import SideCell
 from outrider.signals import KINDS
-from outrider.system.linux import F_ADD_SEALS, F_SEAL_WRITE
 from testbed.fake_witness import AgentClient
 
 HOSTILE = 65534

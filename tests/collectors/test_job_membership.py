@@ -17,13 +17,13 @@ from collectors.processes import Processes, ProcessInfo, identify_rank, pod_uid,
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
 from detectors.witness.intake.job_membership import JobAssembler
 from drills.harness.ports import free_port
-from outrider.config.collectors import CollectorsSection
-from outrider.rank_environment import (
+from outrider.base.rank_environment import (
     kubernetes_name,
     restarts_differ_by_node,
     torchrun_name,
     world_of,
 )
+from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
 
 ELASTIC = {

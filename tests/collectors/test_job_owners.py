@@ -12,7 +12,7 @@ import pytest
 from agent_site import Site
 
 from collectors.agent.jobs.job_owners import JOBS_MAX, RESTART_SECONDS, JobOwners
-from outrider.system.clock import ManualClock
+from outrider.base.system.clock import ManualClock
 from testbed.fake_witness import AgentClient
 
 OWNER = 65533

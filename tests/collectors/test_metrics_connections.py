@@ -12,7 +12,7 @@ from support.time_limits import NEVER_SECONDS
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.metrics import MetricsExposition
 from collectors.agent.base.metrics_server import SCRAPES_MAX, MetricsServer
-from outrider.system.clock import ManualClock
+from outrider.base.system.clock import ManualClock
 
 REQUEST = b"GET /metrics HTTP/1.0\r\nAuthorization: Bearer token\r\n\r\n"
 

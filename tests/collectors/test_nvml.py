@@ -23,7 +23,7 @@ from detectors.core.witness.engine import Engine
 from drills.harness.emulated_node import FakeGpus, build_library
 from outrider.config.collectors import CollectorsSection
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Node
+from outrider.model.fleet import Fleet, Node
 from outrider.signals import Signal
 
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")

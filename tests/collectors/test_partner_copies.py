@@ -28,7 +28,8 @@ from collectors.agent.copies.partner_copies import (
 )
 from outrider.config.witness import Member
 from outrider.protocol import area
-from outrider.protocol.copy_wire import (
+from outrider.protocol.credentials import issue_credential
+from outrider.snapshots.copy_wire import (
     NONCE_BYTES,
     NoAnswerError,
     fetch_copy,
@@ -37,7 +38,6 @@ from outrider.protocol.copy_wire import (
     receive_into,
     send_header,
 )
-from outrider.protocol.credentials import issue_credential
 from outrider.snapshots.digest import digest, digest_kind
 
 KEY = b"k" * 16
@@ -72,7 +72,7 @@ def start_receiver(receiver):
 def slow_peers_are_awaited(monkeypatch):
     for module in ("partner_copies", "partner_sender"):
         monkeypatch.setattr(f"collectors.agent.copies.{module}.KEY_SECONDS", NEVER_SECONDS)
-    monkeypatch.setattr("outrider.protocol.copy_wire.ANSWER_SECONDS", SECONDS)
+    monkeypatch.setattr("outrider.snapshots.copy_wire.ANSWER_SECONDS", SECONDS)
     monkeypatch.setattr(fetch_copy, "__defaults__", (SECONDS,))
 
 

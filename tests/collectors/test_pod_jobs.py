@@ -4,8 +4,8 @@ import pytest
 
 from collectors.runtime.process_tree import ProcessInfo, identify_rank, with_pod_job
 from detectors.witness.api.pod_jobs import job_of
+from outrider.base.rank_environment import owner_of
 from outrider.protocol.pod_jobs import PodJob
-from outrider.rank_environment import owner_of
 
 POD = {
     "KUBERNETES_SERVICE_HOST": "api",

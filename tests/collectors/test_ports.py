@@ -18,7 +18,7 @@ from collectors.runtime.types import CallTracker, CollectorContext, NotSupported
 from detectors.core.witness.engine import Engine
 from outrider.config.collectors import CollectorsSection
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Node
+from outrider.model.fleet import Fleet, Node
 
 
 class Tree:

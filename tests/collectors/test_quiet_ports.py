@@ -11,8 +11,8 @@ from detectors.core.rules.network import port_counters as rule
 from detectors.core.witness.engine import Engine
 from detectors.witness.intake.routine_queue import RoutineQueue
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Node
 from outrider.incidents import Vote
+from outrider.model.fleet import Fleet, Node
 from outrider.signals import Signal
 
 BUSY = {"port_xmit_wait": 2e6, "rp_cnp_handled": 5e3, "rx_prio3_pause": 90, "tx_prio3_pause": 90}

@@ -16,10 +16,10 @@ from collectors.agent.supervisor import Supervisor
 from collectors.runtime.discovery import DiscoveredCollectors, discover_collectors
 from collectors.runtime.fork_server import restart_fork_server
 from collectors.runtime.types import Collector, CollectorContext
+from outrider.base.errors import InputError
+from outrider.base.system.clock import ManualClock
 from outrider.config.collectors import CollectorsSection
-from outrider.errors import InputError
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 pytestmark = pytest.mark.real
 

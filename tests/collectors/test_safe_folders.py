@@ -22,11 +22,11 @@ from collectors.flight import Flight
 from collectors.logs import FileFollower
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
 from collectors.trainer import EventFolder
+from outrider.base.errors import InputError
+from outrider.base.system.safe_paths import open_users_file, open_users_pipe
 from outrider.config.agent import AgentSection
 from outrider.config.collectors import CollectorsSection
-from outrider.errors import InputError
 from outrider.protocol import progress_page
-from outrider.system.safe_paths import open_users_file, open_users_pipe
 from testbed.fake_witness import AgentClient
 
 #: Any other user; nothing of these tests needs an account.

@@ -11,11 +11,11 @@ from collectors.agent.base.slots import RESERVE_NOW_BYTES, ConnectedRank, NodeSl
 from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.ranks import ProgressReporter, RankManager
 from collectors.agent.jobs.snapshot_progress import SnapshotProgress
+from outrider.base.system.clock import ManualClock
 from outrider.protocol.area import EACH_STEP
 from outrider.protocol.cells import SideCell, TrainerCell
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 
 def test_passes_on_one_report_a_second_for_each_job_and_the_last_one() -> None:

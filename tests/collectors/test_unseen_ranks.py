@@ -10,8 +10,8 @@ import pytest
 from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot
 from collectors.agent.jobs.ranks import RankManager
 from collectors.runtime.pidfd import process_start_ticks
+from outrider.base.system.clock import ManualClock
 from outrider.protocol.cells import SideCell
-from outrider.system.clock import ManualClock
 
 
 @pytest.mark.parametrize(

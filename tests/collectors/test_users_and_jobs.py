@@ -20,10 +20,10 @@ from collectors.agent.jobs.local_socket import LocalSocketServer
 from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.ranks import RankManager
 from collectors.processes import ProcessInfo, RankProcess, of_first_user, select_ranks
+from outrider.base.system.clock import ManualClock
 from outrider.launcher.agent_link import AgentLink
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 from testbed.fake_witness import AgentClient
 
 OTHER = 65534

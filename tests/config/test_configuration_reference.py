@@ -8,9 +8,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from outrider.config.loader import ConfigError, load_sections, load_struct
-from outrider.config.site import section_types
-from outrider.explain.reference import (
+from outrider.cli.explain.reference import (
     CONFIGURATION_DOCUMENT,
     configuration,
     configuration_document,
@@ -18,9 +16,11 @@ from outrider.explain.reference import (
     table_text,
     tables,
 )
-from outrider.explain.reference import (
+from outrider.cli.explain.reference import (
     example as example_of,
 )
+from outrider.config.loader import ConfigError, load_sections, load_struct
+from outrider.config.site import section_types
 
 PAGE = Path(__file__).parents[2] / "docs/reference" / CONFIGURATION_DOCUMENT
 STRUCTS = {

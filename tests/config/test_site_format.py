@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from outrider.cli.settings.command import config
 from outrider.config.site import read_config, site_policy
-from outrider.settings.command import config
 
 RELEASED_SITES = sorted(Path(__file__).with_name("released_sites").iterdir())
 ONCALL = '[[alerts.receivers]]\nname = "a"\nseverities = ["critical"]\nemail = "a@example.org"\n'

@@ -14,9 +14,9 @@ import msgspec
 import pytest
 
 from detectors.core.leader.scheduler_view import ListedJob
-from outrider.fleet import Fleet
+from outrider.model.fleet import Fleet
+from outrider.model.site_health import HealthCheck, HealthProblem, SiteHealth
 from outrider.signals import Signal
-from outrider.site_health import HealthCheck, HealthProblem, SiteHealth
 from testbed.console_site import (
     AGENT,
     OPERATOR,

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import pytest
 
 from dashboards.console.feed import QUEUE_MAX, Feed
-from outrider.fleet_change import FleetChange
+from outrider.model.fleet_change import FleetChange
 from outrider.signals import Signal
 from testbed.console_site import OPERATOR, VIEWER, ConsoleSite, make_incident
 

@@ -9,7 +9,7 @@ from dashboards.console import routes
 from dashboards.console.feed import LETTERS
 from dashboards.console.routes import StaticFiles, content_policy
 from outrider.catalogue import FAULTS
-from outrider.explain.entries import REPAIRS
+from outrider.catalogue.entries import REPAIRS
 
 STATIC = Path(routes.__file__).parent / "static"
 OWN = sorted(STATIC.glob("*.js"))

@@ -19,7 +19,7 @@ from detectors.ledger.views import (
     read_views,
 )
 from detectors.witness.status.node_states import incident_nodes
-from outrider.fleet import Fleet, Node
+from outrider.model.fleet import Fleet, Node
 
 FLEET = Fleet(nodes=(Node(node="n1", rack="r1"), Node(node="n2", rack="r1")), spares=("n2",))
 HEARD = {"n1": 99.5, "n2": 99.5}

@@ -5,7 +5,7 @@ import random
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Action, IncidentChange, OutageChange
-from outrider.node_conditions import NodeChange
+from outrider.model.node_conditions import NodeChange
 
 
 class Day:

@@ -8,8 +8,8 @@ from detectors.core.rules.analysis.common_cause import (
     SHARE_MIN,
     SHARE_OF_PORTS,
 )
-from outrider.fleet import Fleet
-from outrider.topology.graph import SHARED, site_graph
+from outrider.model.fleet import Fleet
+from outrider.model.topology_graph import SHARED, site_graph
 
 Part = tuple[str, ...]
 Found = tuple[str, str, tuple[Part, ...]]

@@ -10,8 +10,8 @@ from detectors.core.leader.modes import mode_of
 from detectors.core.leader.orders.action_limits import ActionLimiter
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import open_incident
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import JobOwner
 
 NOW = 10_000.0

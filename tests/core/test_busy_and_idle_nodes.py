@@ -12,8 +12,8 @@ from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook
 from outrider.catalogue.message_book import MESSAGES
 from outrider.config.policy import Policy
-from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import Action, IncidentChange
+from outrider.model.fleet import Auto, Fleet, Job, Node
 from outrider.signals import Signal
 
 NICS = {"mlx5_0": "leaf-0", "mlx5_1": "leaf-1"}

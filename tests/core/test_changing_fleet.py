@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
-from outrider.fleet import Fleet, Node
-from outrider.fleet_change import FleetChange
+from outrider.model.fleet import Fleet, Node
+from outrider.model.fleet_change import FleetChange
 
 
 def site(known: Fleet, real: Fleet | None = None) -> Cluster:

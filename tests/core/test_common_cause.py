@@ -8,7 +8,7 @@ from reference_blame import ReferenceBlame
 
 from detectors.core.cluster.topology import Topology
 from detectors.core.rules.analysis.common_cause import common_causes, most_reported
-from outrider.fleet import Cable, Fleet, Node
+from outrider.model.fleet import Cable, Fleet, Node
 
 
 def site(racks: int = 4, per_rack: int = 8, **more: Any) -> Topology:

@@ -4,7 +4,7 @@ import pytest
 
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
-from outrider.recovery.restart_budget import FailureCount
+from outrider.model.recovery.restart_budget import FailureCount
 
 
 def resume_rules(attempts: list[tuple[int, float]], *, steps: bool = True) -> list[str]:
@@ -59,7 +59,7 @@ def test_the_time_in_which_a_job_is_down_does_not_count_as_training() -> None:
 
 @pytest.mark.parametrize(("limit", "rules"), [(20.0, ["newest"] * 6), (60.0, LOOP)])
 def test_a_job_that_reports_no_steps_is_judged_by_its_time(monkeypatch, limit, rules) -> None:
-    monkeypatch.setattr("outrider.recovery.restart_budget.RUNNING_SECONDS", limit)
+    monkeypatch.setattr("outrider.model.recovery.restart_budget.RUNNING_SECONDS", limit)
     assert resume_rules([(0, 30.0)] * 6, steps=False) == rules
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import Subject
 
 DEAD = tuple(f"n{index}" for index in range(1, 5))

@@ -13,8 +13,8 @@ import pytest
 from detectors.replay.runner import Replay
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
-from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import IncidentChange
+from outrider.model.fleet import Auto, Fleet, Job, Node
 from outrider.parsers.kernel.kernel_log import KernelLog
 from outrider.signals import Signal
 

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from drills.harness.core_cluster import Cluster, small_fleet
-from outrider.fleet import Fleet, Node
 from outrider.incidents import NodeTarget
+from outrider.model.fleet import Fleet, Node
 from outrider.parsers.kernel.kernel_log import KernelLog
 
 RESTARTS = {"quarantine", "restart"}

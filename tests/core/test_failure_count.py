@@ -2,7 +2,7 @@
 
 import pytest
 
-from outrider.recovery.restart_budget import AttemptSteps, FailureCount, FirstStep
+from outrider.model.recovery.restart_budget import AttemptSteps, FailureCount, FirstStep
 
 
 def until(step, seconds=100.0):

@@ -19,8 +19,8 @@ from detectors.core.witness.engine import Engine
 from detectors.replay.runner import Lines, Replay
 from detectors.replay.trace import read_header, read_signals
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, Decision, IncidentChange, Vote, WitnessView
+from outrider.model.fleet import Fleet, Node
 from outrider.signals import Signal
 
 EXAMPLES = int(os.environ.get("HYPOTHESIS_EXAMPLES", "40"))

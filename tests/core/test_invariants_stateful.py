@@ -20,8 +20,8 @@ from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, IncidentChange, Vote, WitnessView
+from outrider.model.fleet import Fleet, Node
 from outrider.signals import Signal
 
 EXAMPLES = int(os.environ.get("HYPOTHESIS_EXAMPLES", "40"))

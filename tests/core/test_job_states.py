@@ -15,7 +15,7 @@ from detectors.core.leader.jobs.job_states import (
 from detectors.core.leader.scheduler_view import ScheduledJob
 from outrider.config.policy import Policy
 from outrider.incidents import JobStop
-from outrider.refusals import parse_refusal
+from outrider.model.refusals import parse_refusal
 
 SINCE = 1000.0
 NOW = 1005.0

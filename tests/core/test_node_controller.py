@@ -11,7 +11,7 @@ from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.views import read_leader_state
 from drills.harness.core_cluster import Cluster
 from outrider.config.policy import Policy
-from outrider.node_conditions import IN_SERVICE
+from outrider.model.node_conditions import IN_SERVICE
 
 
 def running(**policy):

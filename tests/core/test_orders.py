@@ -10,7 +10,6 @@ from detectors.core.leader.jobs.job_orders import dead_ranks
 from detectors.core.leader.jobs.job_states import effect_due_t, is_pending
 from detectors.core.leader.scheduler_view import SchedulerView, SchedulerViews
 from outrider.config.policy import FaultRule, Policy, ScopeRule
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import (
     Action,
     ActionResult,
@@ -26,9 +25,10 @@ from outrider.incidents import (
     State,
     open_incident,
 )
+from outrider.model.fleet import Fleet, Job, Node
+from outrider.model.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.model.refusals import PAUSED
 from outrider.protocol.wire import RerunPlan
-from outrider.recovery.failure_record import FailureRecord, NodeFailure
-from outrider.refusals import PAUSED
 from outrider.signals import Subject
 
 NOW = 100.0

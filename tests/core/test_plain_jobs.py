@@ -14,7 +14,7 @@ from detectors.core.leader.stored_state import decode_state, encode_state
 from detectors.ledger.views import JobStatus, read_leader_state
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
-from outrider.outage_text import SUBMIT_AGAIN
+from outrider.incidents.outage_text import SUBMIT_AGAIN
 
 
 @pytest.fixture

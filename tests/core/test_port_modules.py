@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 
 from drills.harness.core_cluster import WITNESSES, Cluster
-from outrider.fleet import Fleet, Node
+from outrider.model.fleet import Fleet, Node
 
 
 def test_module_alarm_degrades_the_nic_until_it_is_cleared() -> None:

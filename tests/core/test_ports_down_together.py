@@ -1,7 +1,7 @@
 """Ports that go down together are explained by the smallest part that they share."""
 
 from drills.harness.core_cluster import Cluster, small_fleet
-from outrider.fleet import Fleet, Node
+from outrider.model.fleet import Fleet, Node
 
 
 def cluster(leaf_of: dict[str, str]) -> Cluster:

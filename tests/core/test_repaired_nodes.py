@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from detectors.replay.runner import Replay
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
-from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import Action, IncidentChange
+from outrider.model.fleet import Auto, Fleet, Job, Node
 from outrider.signals import Signal
 
 NODES = ("n1", "n2", "n3", "n4")

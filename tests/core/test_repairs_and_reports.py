@@ -8,7 +8,7 @@ from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, Sc
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Action, OperatorEvent
-from outrider.node_conditions import NodeChange, node_advice
+from outrider.model.node_conditions import NodeChange, node_advice
 from outrider.signals import Signal
 
 

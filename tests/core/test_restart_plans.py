@@ -8,12 +8,12 @@ from detectors.core.leader.council import Council
 from detectors.core.leader.council_state import NewestRestart, NodeCheck
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import JobCondition, Lifecycle, Replace, open_incident
+from outrider.model.fleet import Fleet, Job, Node
+from outrider.model.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.model.recovery.restart_budget import FailureCount
+from outrider.model.refusals import OBSERVED
 from outrider.protocol.wire import Placement, RerunPlan
-from outrider.recovery.failure_record import FailureRecord, NodeFailure
-from outrider.recovery.restart_budget import FailureCount
-from outrider.refusals import OBSERVED
 from outrider.signals import Subject
 
 NOW = 100.0

@@ -9,7 +9,6 @@ from support.votes import make_vote
 from detectors.core.leader.council import Council
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import (
     Action,
     ActionResult,
@@ -23,6 +22,7 @@ from outrider.incidents import (
     State,
     VoteDetails,
 )
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import Subject
 
 TAKES_OUT = ("quarantine", "drain", "restart")

@@ -13,8 +13,8 @@ from detectors.core.leader.scheduler_view import (
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import ActionResult, OperatorEvent, ResultDetail, State
-from outrider.job_keys import by_key, by_name, id_of, job_key, name_of
-from outrider.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.model.job_keys import by_key, by_name, id_of, job_key, name_of
+from outrider.model.recovery.failure_record import FailureRecord, NodeFailure
 from outrider.signals import Subject
 
 

@@ -12,8 +12,8 @@ from detectors.core.leader.council_state import RecoveryRecord
 from detectors.core.leader.nodes.spares import Spares
 from drills.harness.core_cluster import WITNESSES
 from outrider.config.policy import ScopeRule
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import ActionResult, ResultDetail
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import Signal
 
 

@@ -5,7 +5,7 @@ import pytest
 
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy, ScopeRule
-from outrider.fleet import Job
+from outrider.model.fleet import Job
 
 LIMITED = Policy(mode="act", jobs={"j1": ScopeRule(hang_seconds=12.0)})
 

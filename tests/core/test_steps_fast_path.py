@@ -10,8 +10,8 @@ from detectors.core.rules.base import Rule
 from detectors.core.rules.jobs.steps import StepRules
 from detectors.core.witness.engine import Engine
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Vote
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.protocol.heartbeat_signals import as_signal
 from outrider.protocol.step_summaries import STEPS, as_node_steps, columns, expand
 from outrider.protocol.wire import Heartbeat

@@ -37,9 +37,9 @@ from detectors.witness.status.metrics import (
 from detectors.witness.status.node_states import NodeStates
 from detectors.witness.status.recent_state import RecentState
 from drills.harness.ports import free_port
+from outrider.base.system.clock import SystemClock
 from outrider.config.alerts import AlertsConfig
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Node
 from outrider.incidents import (
     Action,
     ChangeDetails,
@@ -48,10 +48,10 @@ from outrider.incidents import (
     RerunVerdict,
     State,
 )
-from outrider.metrics import AGENT_METRICS
-from outrider.refusals import parse_refusal
+from outrider.model.fleet import Fleet, Node
+from outrider.model.metrics import AGENT_METRICS
+from outrider.model.refusals import parse_refusal
 from outrider.signals import Signal, Subject
-from outrider.system.clock import SystemClock
 from testbed.prometheus_history.site import HOUR, Site
 
 NODES = ("n1", "n2")

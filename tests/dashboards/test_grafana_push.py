@@ -12,14 +12,14 @@ from click.testing import CliRunner
 from grafana_fake import TOKEN, Grafana, serving
 
 from dashboards.grafana.command import dashboards
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 ROOT = Path(__file__).parents[2]
 PYTHON = ROOT / ".venv-grafana" / "bin" / "python"
 #: Runs the command in an environment in which the package is not installed.
 RUN = (
-    "import sys\nfrom dashboards.grafana.command import dashboards\nfrom outrider.errors import "
-    "OutriderError\n"
+    "import sys\nfrom dashboards.grafana.command import dashboards\n"
+    "from outrider.base.errors import OutriderError\n"
     "try: sys.exit(dashboards.main(sys.argv[1:], standalone_mode=False))\n"
     "except OutriderError as error: sys.exit(f'outrider: {error}')"
 )

@@ -21,7 +21,7 @@ BY_NAME = pytest.mark.parametrize("scene", SCENES, ids=lambda scene: scene["name
 RUN = """
 import json, sys
 from dashboards.grafana.command import push
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
 model = {"expr": "up", "instant": True}
 time_range = {"from": 300, "to": 0}
 query = {"refId": "A", "datasourceUid": "p", "relativeTimeRange": time_range, "model": model}

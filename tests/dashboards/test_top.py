@@ -19,8 +19,8 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from dashboards.top import StepRates, screen, top
 from detectors.ledger.views import JobLine, StatusView, read_view
+from outrider.cli.operators.top import StepRates, screen, top
 
 TOKEN = "0123456789abcdef" * 2
 
@@ -250,7 +250,7 @@ def test_live_view_survives_missing_witness_and_ends_with_q(
     master, slave = pty.openpty()
     arguments = ["--config", config, "--interval", "0.2"]
     code = (
-        f"import sys; from dashboards.top import top; sys.exit(top.main({arguments!r}, "
+        f"import sys; from outrider.cli.operators.top import top; sys.exit(top.main({arguments!r}, "
         "standalone_mode=False))"
     )
     process = subprocess.Popen(

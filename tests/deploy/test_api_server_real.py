@@ -37,18 +37,18 @@ from detectors.witness.service import Witness
 from drills.chaos.models.kubernetes_model import KubernetesModel
 from drills.harness.ports import free_port
 from drills.harness.settings import free_members, make_secrets, watch_settings
+from outrider.base.errors import InputError, OutriderError
+from outrider.base.system import pod_api
+from outrider.cli.topology.in_cluster import enroll
 from outrider.config.alerts import AlertsConfig
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.targets import KubernetesTarget, NodeRepairTarget
 from outrider.config.witness import WitnessSection
-from outrider.errors import InputError, OutriderError
 from outrider.incidents import Replace
 from outrider.protocol.pod_jobs import PodJob
 from outrider.protocol.wire import Placement
-from outrider.system import pod_api
-from outrider.topology.in_cluster import enroll
 
 PROGRAMS = (
     "kube-apiserver",
@@ -660,8 +660,8 @@ async def test_running_services_follow_the_nodes(cluster: ApiServer, tmp_path: P
     base.write_text(watch_settings(tmp_path, free_members(1), "lease_seconds = 60.0"))
     client = Client(read_config(base))
     join("scaled-1")
-    pod = f"""import pathlib; from outrider.system import pod_api
-from outrider.topology.in_cluster import in_cluster
+    pod = f"""import pathlib; from outrider.base.system import pod_api
+from outrider.cli.topology.in_cluster import in_cluster
 pod_api.ACCOUNT = pathlib.Path({str(tmp_path)!r}); in_cluster()"""
     options = f"--config={base} --out={tmp_path}/out.toml --selector=pool=scaled up"
     api = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(cluster.port)}

@@ -13,14 +13,14 @@ import yaml
 from kubernetes_validate import ValidationError, validate
 
 from alerts.rules.prometheus import rule_file
-from outrider.check_nodes.command import check_nodes
+from outrider.cli.check_nodes.command import check_nodes
+from outrider.cli.topology.in_cluster import write_configuration
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.targets import KubernetesTarget
 from outrider.config.witness import WitnessSection
-from outrider.topology.in_cluster import write_configuration
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "deploy/helm/outrider"

@@ -13,16 +13,16 @@ from urllib.parse import parse_qs, urlparse
 
 import pytest
 
-from outrider.errors import InputError
-from outrider.system import kubernetes, pod_api
-from outrider.topology import in_cluster
-from outrider.topology.node_watch import NodeWatch
+from outrider.base.errors import InputError
+from outrider.base.system import kubernetes, pod_api
+from outrider.cli.topology import in_cluster
+from outrider.cli.topology.node_watch import NodeWatch
 
 #: Supervises a script in place of Outrider's command; node n0 is replaced by n1.
 SUPERVISOR = """
 import subprocess, sys
 from pathlib import Path
-from outrider.topology import in_cluster
+from outrider.cli.topology import in_cluster
 
 service, base, out, log = map(Path, sys.argv[1:])
 

@@ -21,8 +21,8 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 XID = "NVRM: Xid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus.\n"
 TRAIN = """
 import os
-import alerts, collectors.agent, dashboards.top, detectors.core, drills.demo
-modules = (alerts, collectors.agent, dashboards.top, detectors.core, drills.demo)
+import alerts, collectors.agent, dashboards.report, detectors.core, drills.demo
+modules = (alerts, collectors.agent, dashboards.report, detectors.core, drills.demo)
 print("found", {module.OWNER for module in modules}, os.environ["PYTHONPATH"])
 """
 
@@ -41,7 +41,13 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(params=[True, False], ids=["packages", "folders"])
 def project(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """Return a training project whose modules have the names of Outrider's."""
-    for name in ("alerts", "collectors/agent", "dashboards/top", "detectors/core", "drills/demo"):
+    for name in (
+        "alerts",
+        "collectors/agent",
+        "dashboards/report",
+        "detectors/core",
+        "drills/demo",
+    ):
         module = tmp_path / f"{name}.py"
         module.parent.mkdir(exist_ok=True)
         module.write_text("OWNER = 'project'\n")

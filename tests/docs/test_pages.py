@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from outrider.cli.explain.reference import all_commands, man, reference_documents
 from outrider.cli.shell import find_entry_points
 from outrider.config.site import read_config, section_types
-from outrider.explain.reference import all_commands, man, reference_documents
-from outrider.metrics import METRICS
+from outrider.model.metrics import METRICS
 from outrider.own_packages import PACKAGES
 
 ROOT = Path(__file__).parents[2]

@@ -8,8 +8,8 @@ from detectors.core.leader import council_state
 from detectors.ledger import etcd_replica, statements
 from detectors.witness.history import files as history_files
 from detectors.witness.local_state import journal_lines, state_folder
-from outrider.check_nodes import output as check_nodes_output
-from outrider.check_resume import report as check_resume_report
+from outrider.cli.check_nodes import output as check_nodes_output
+from outrider.cli.check_resume import report as check_resume_report
 from outrider.config import site
 from outrider.launcher import code_changes, job_secrets
 from outrider.protocol import area, credentials, progress_page

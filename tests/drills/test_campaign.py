@@ -34,8 +34,8 @@ from drills.harness.training.campaign_site import NODES
 from drills.harness.training.monitoring import find_program
 from drills.job.control import ScriptControl, ScriptFault, end_after, holding, order
 from drills.job.options import JobOptions
+from outrider.base.errors import InputError
 from outrider.catalogue import FAULTS
-from outrider.errors import InputError
 
 
 def test_draws_every_kind_before_one_comes_again() -> None:

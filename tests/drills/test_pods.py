@@ -16,7 +16,7 @@ from drills.harness.cgroups import NodeGroups, read_hierarchies
 from drills.harness.network import Loopback, Namespaces
 from drills.harness.processes import until
 from drills.job.options import JobOptions
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from testbed.pods.cluster import PodCluster
 from testbed.pods.images import DOCKERFILE
 from testbed.pods.manifests import FAILURE_POLICY, chart_values, job_object

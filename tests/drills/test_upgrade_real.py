@@ -95,7 +95,8 @@ class SiteOfServices(DrillCluster):
     async def restart(self, name, python):
         if name in self.services.names:
             await asyncio.to_thread(self.services.end, name, seconds=END_SECONDS)
-        words = [*python, "-m", "detectors.operators.up", name, str(self.site.config_path())]
+        module = "detectors.operators.up" if python is self.python else "outrider.cli.operators.up"
+        words = [*python, "-m", module, name, str(self.site.config_path())]
         self.services.start(name, *words)
         if witness := name.partition(":")[2]:
             await until(lambda: self.client.is_up(witness), f"{name} is not up")

@@ -17,8 +17,8 @@ from inspect_cases import findings_of
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
 from detectors.inspect.input.sources import Source
+from outrider.base.errors import InputError
 from outrider.catalogue import RESPONSES
-from outrider.errors import InputError
 from outrider.parsers.kernel import host_kernel_messages, sxid, xid
 from outrider.parsers.training.scanner import GATES
 from outrider.signals import Subject

@@ -8,7 +8,7 @@ from inspect_cases import nccl_timeout
 
 from detectors.inspect.command import inspect
 from detectors.inspect.context import make_context
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 END = "Training completed\n"
 STOP = "slurmstepd: error: *** JOB 7 ON n1 CANCELLED AT 2026-01-02T03:04:05 DUE TO TIME LIMIT ***\n"

@@ -39,8 +39,8 @@ from detectors.replay.runner import Replay
 from detectors.replay.trace import TraceSignal
 from outrider.catalogue import RESPONSES
 from outrider.config.policy import Policy
-from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import IncidentChange
+from outrider.model.fleet import Auto, Fleet, Job, Node
 from outrider.parsers.kernel.kernel_log import KernelLog
 from outrider.parsers.training.scanner import Scanner
 from outrider.signals import Signal, StepPayload

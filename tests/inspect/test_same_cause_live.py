@@ -13,8 +13,8 @@ from detectors.inspect.input.sources import Source
 from detectors.replay.runner import Replay
 from outrider.catalogue.message_book import MESSAGES, KnownMessage
 from outrider.config.policy import Policy
-from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import Action, IncidentChange
+from outrider.model.fleet import Auto, Fleet, Job, Node
 from outrider.parsers.kernel.kernel_log import KernelLog
 from outrider.parsers.text.prefixes import YEAR_UNKNOWN
 from outrider.parsers.training.job_messages import error_signal

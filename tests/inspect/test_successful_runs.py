@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.parsers.training.scanner import parse_line, to_signal
 
 

@@ -18,7 +18,7 @@ from support.launchers import SECONDS, plain_environment, until
 from support.time_limits import NEVER_SECONDS, patient
 
 from drills.harness.ports import free_port
-from outrider.system.linux import die_with_parent
+from outrider.base.system.linux import die_with_parent
 
 WORLD = 4
 STEPS = 24

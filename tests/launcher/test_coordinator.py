@@ -28,8 +28,8 @@ from outrider.launcher.messages import (
     Stop,
     ToLauncher,
 )
+from outrider.model.recovery.restart_budget import TRAINING_SECONDS
 from outrider.protocol.wire import Placement
-from outrider.recovery.restart_budget import TRAINING_SECONDS
 from outrider.snapshots.fixed_size import FixedSize
 
 TICK = 0.1

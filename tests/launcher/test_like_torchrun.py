@@ -12,7 +12,7 @@ import pytest
 from support.launchers import RUN, SECONDS, Start, end, plain_environment
 from support.time_limits import patient
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.launcher.command import make_options, run
 from outrider.launcher.launch_plan import spare_script
 

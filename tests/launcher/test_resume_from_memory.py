@@ -100,7 +100,7 @@ def test_failures_at_ever_later_steps_do_not_use_up_the_restarts(
         *("--max-restarts", "1", "--preload=torch"),
         agent=None,
         snapshots=tmp_path / "snapshots",
-        limits={"outrider.recovery.restart_budget:SAME_STEP_SECONDS": 0},
+        limits={"outrider.model.recovery.restart_budget:SAME_STEP_SECONDS": 0},
         startup=FORKED_RANKS + SHOWS_REPORTED_STEPS,
     )
     status, _, errors = end(process)

@@ -2,7 +2,7 @@
 
 from click.testing import CliRunner
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.launcher.command import run
 
 

@@ -188,7 +188,7 @@ def test_standby_may_ask_the_driver_but_creates_no_context(start: Start, tmp_pat
 def test_restart_is_cold_if_the_node_lacks_the_memory(start, tmp_path, free):
     install(tmp_path, a="")
     startup = (
-        "from outrider.system import host_memory\n"
+        "from outrider.base.system import host_memory\n"
         f"host_memory.free_bytes = lambda answers=iter({free}): next(answers, 1e6)"
     )
     job = Job(start, "import lib_a\nresult = 0", awaited="next start will be cold", startup=startup)

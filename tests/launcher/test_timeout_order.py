@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from detectors.operators.doctor import CheckedNode, check_timeouts
-from outrider import timeout_order as order
+from outrider.cli.operators.doctor import CheckedNode, check_timeouts
 from outrider.config.site import read_config, site_timeouts
+from outrider.model import timeout_order as order
 
 SITE = replace(site_timeouts(read_config(None)), acts=True)
 Check = Callable[[int], Iterator[str]]

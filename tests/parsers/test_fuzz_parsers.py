@@ -14,7 +14,7 @@ from detectors.inspect.context import Context
 from detectors.inspect.input.sources import Source
 from detectors.inspect.kernel import analysis as kmsg
 from detectors.inspect.scrapes import analysis
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.parsers.kernel.kernel_log import LITERALS, KernelLog, relevant_lines
 from outrider.parsers.kernel.sxid import parse_sxid
 from outrider.parsers.kernel.xid import parse_xid

@@ -6,8 +6,8 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from outrider.errors import InputError
-from outrider.plan.command import plan
+from outrider.base.errors import InputError
+from outrider.cli.plan.command import plan
 
 #: In 100 days, ten nodes are out together for five days, and one has two faults that overlap.
 BURST = [

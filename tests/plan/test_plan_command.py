@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from outrider.errors import InputError
-from outrider.plan.command import plan
+from outrider.base.errors import InputError
+from outrider.cli.plan.command import plan
 
 CONTRACT = {
     "mtbf_s",

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from outrider import reliability as law
+from outrider.model import reliability as law
 
 HOUR, MINUTE = 3_600.0, 60.0
 

@@ -6,7 +6,7 @@ from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.name_conflicts import name_conflict
 from detectors.prometheus.node_names import NodeNames
 from outrider.config.prometheus import PrometheusSection
-from outrider.fleet import Node
+from outrider.model.fleet import Node
 
 ALWAYS = (1.0, 2.0, 3.0, 4.0)
 

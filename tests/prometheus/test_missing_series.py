@@ -15,12 +15,12 @@ from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.node_signals import NodeSignals
 from detectors.replay.runner import Replay
 from detectors.witness.sources.prometheus_watch import PrometheusWatch
+from outrider.base.system.clock import ManualClock
 from outrider.config.policy import FaultRule, Policy
 from outrider.config.prometheus import PrometheusSection
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Action, IncidentChange
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 TEMP, XID = "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_XID_ERRORS"
 END = 3600

@@ -18,8 +18,8 @@ from detectors.prometheus.node_signals import NodeSignals
 from detectors.replay.runner import Replay
 from outrider.config.collectors import CollectorsSection, MountEntry
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Node
 from outrider.incidents import IncidentChange
+from outrider.model.fleet import Fleet, Node
 from outrider.signals import Signal
 
 #: Scrapes and readings. A device has its first state before `FAULT`, and its third from `OVER` on.

@@ -12,9 +12,9 @@ from click.testing import CliRunner, Result
 from detectors.inspect.command import inspect
 from detectors.prometheus.labels import ScrapeTarget
 from detectors.prometheus.node_names import NodeNames
+from outrider.base.errors import InputError
 from outrider.cli.shell import main
-from outrider.errors import InputError
-from outrider.fleet import Node
+from outrider.model.fleet import Node
 
 T0 = 1_772_323_200
 HOUR = 3600

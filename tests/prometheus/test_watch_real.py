@@ -20,13 +20,13 @@ from detectors.replay.runner import Replay
 from detectors.witness.service import Witness
 from detectors.witness.sources.prometheus_watch import PrometheusWatch
 from drills.harness.settings import free_members, make_secrets, watch_settings
+from outrider.base.system.clock import ManualClock
 from outrider.config.policy import Policy
 from outrider.config.prometheus import PrometheusSection
 from outrider.config.site import read_config
-from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, IncidentChange
+from outrider.model.fleet import Fleet, Node
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 from testbed.prometheus_history.site import GAUGES, HOUR, Site, prometheus
 from testbed.prometheus_history.stores import prometheus_with
 from testbed.prometheus_history.tsdb_block import Block

@@ -1,6 +1,6 @@
 """A failure that stays with a node names the node; one that follows the ranks, the program."""
 
-from outrider.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.model.recovery.failure_record import FailureRecord, NodeFailure
 
 
 def moved_from_a_suspect(trained=True):

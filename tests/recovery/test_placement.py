@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outrider.recovery.placement import place
+from outrider.model.recovery.placement import place
 
 NODES = ["a", "b", "c", "d"]
 SPARES = ["s1", "s2", "s3"]

@@ -3,7 +3,7 @@
 from detectors.core.witness.engine import Engine
 from detectors.replay.runner import Replay
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Node
+from outrider.model.fleet import Fleet, Node
 from outrider.signals import Signal
 
 

@@ -14,8 +14,8 @@ from detectors.core.witness.engine import Engine
 from detectors.replay.command import replay
 from detectors.replay.runner import Replay
 from detectors.replay.trace import read_header, read_signals
+from outrider.base.errors import InputError
 from outrider.config.policy import Policy
-from outrider.errors import InputError
 from outrider.signals import KINDS, Signal
 
 

@@ -24,10 +24,10 @@ from support.time_limits import NO_AGENT, patient
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
+from outrider.base.system.linux import landlock_version
 from outrider.cli.shell import main
 from outrider.sdk.probe import live_state, startup, step_recorder
 from outrider.sdk.state.part_digests import without_paths
-from outrider.system.linux import landlock_version
 
 pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("ignore")]
 WITHIN = "within an epoch"

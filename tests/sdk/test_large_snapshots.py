@@ -17,6 +17,7 @@ import torch
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.spec import AbstractBufferedFile
 
+from outrider.base.system import node_peers
 from outrider.protocol.area import CopyArea, Label
 from outrider.snapshots import holders, node_files, publish, replicas, work_lease, writer
 from outrider.snapshots.archive import Archive
@@ -30,7 +31,6 @@ from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.shard import copy_pairs, lay_out, read_shard
 from outrider.snapshots.shard_digests import shard_digests, shard_matches
 from outrider.snapshots.validation import why_invalid
-from outrider.system import node_peers
 
 STEP = 20
 FENCE = 7

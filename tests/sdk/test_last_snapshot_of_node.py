@@ -9,9 +9,9 @@ from sdk_fakes import until
 from support.forked_attempts import start
 
 import outrider
+from outrider.base.system import node_peers
 from outrider.sdk.settings import Limits, RunOptions
 from outrider.snapshots import node_files
-from outrider.system import node_peers
 
 pytestmark = pytest.mark.real
 

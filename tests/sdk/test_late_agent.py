@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from outrider.base.rank_environment import AGENT_LOCK
 from outrider.protocol.local_socket.rank import RankHello
-from outrider.rank_environment import AGENT_LOCK
 from outrider.sdk.agent_connection import AgentConnection
 
 

@@ -14,11 +14,11 @@ from types import SimpleNamespace
 import pytest
 from test_state_finder import KEY, Job
 
-from outrider.protocol.copy_wire import NoAnswerError
 from outrider.sdk.restore import late_copies, memory_finder
 from outrider.sdk.restore.late_copies import AGENT_RESTART_SECONDS, AgentStatus, OwnNode
 from outrider.sdk.restore.lost_steps import EarlierProgress, LossReason, notify_loss
 from outrider.sdk.restore.state_finder import StateFinder
+from outrider.snapshots.copy_wire import NoAnswerError
 from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders, write_holders
 
 WAIT_SECONDS = 200

@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from sdk_fakes import until
 
+from outrider.base.system import node_peers
 from outrider.sdk.settings import RankIdentity
 from outrider.snapshots import StaleFenceError, node_files, raise_fence, replicas
 from outrider.snapshots.node_files import Batch, NodeFiles, final_batch
 from outrider.snapshots.node_poller import folder_topic
 from outrider.snapshots.rank_states import RankStates, proof_of
-from outrider.system import node_peers
 
 BATCH = Batch("notes")
 HELD = {"3": "same"}

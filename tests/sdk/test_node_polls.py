@@ -9,6 +9,7 @@ import torch
 from sdk_fakes import until
 
 import outrider
+from outrider.base.system import node_peers
 from outrider.sdk import step_loop
 from outrider.sdk.save import archiver
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
@@ -18,7 +19,6 @@ from outrider.snapshots.divergence import needs_shard
 from outrider.snapshots.errors import LeftOutError
 from outrider.snapshots.node_poller import NodePoller, wait_until
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
-from outrider.system import node_peers
 
 STEP = 20
 

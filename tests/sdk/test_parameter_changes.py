@@ -9,8 +9,8 @@ import outrider
 from collectors.agent.jobs.ranks import ProgressReporter
 from detectors.core.witness.engine import Engine
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Vote
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.protocol import progress_page
 from outrider.sdk.settings import RankIdentity
 

@@ -4,12 +4,12 @@ import random
 
 import pytest
 
-from outrider.check_resume.accepted import Accepted
-from outrider.check_resume.baseline import Baseline
-from outrider.check_resume.comparison import KillOutcome, align, conclude, judge, settle
-from outrider.check_resume.kills import Kill, choose_kills
-from outrider.check_resume.report import as_text
-from outrider.check_resume.traces import CommandStart
+from outrider.cli.check_resume.accepted import Accepted
+from outrider.cli.check_resume.baseline import Baseline
+from outrider.cli.check_resume.comparison import KillOutcome, align, conclude, judge, settle
+from outrider.cli.check_resume.kills import Kill, choose_kills
+from outrider.cli.check_resume.report import as_text
+from outrider.cli.check_resume.traces import CommandStart
 from outrider.protocol.resume_trace import MODEL, RecordedValue, TraceEvent, ValueKind
 
 KILL = Kill("within an epoch", 3)

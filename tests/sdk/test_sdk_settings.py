@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from outrider import rank_environment
+from outrider.base import rank_environment
 from outrider.sdk.settings import RankIdentity, why_not_writable
 
 

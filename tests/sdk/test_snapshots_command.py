@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from outrider.base.errors import InputError
 from outrider.cli.snapshots import snapshots
-from outrider.errors import InputError
 from outrider.snapshots.digest import digest, seal, unseal
 from outrider.snapshots.fence import raise_fence
 from outrider.snapshots.layout import shard_name

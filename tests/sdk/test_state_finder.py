@@ -14,7 +14,6 @@ from test_restore import rewrite
 from test_snapshot_sets import entry
 
 from outrider.protocol import area
-from outrider.protocol.copy_wire import NoAnswerError
 from outrider.sdk.restore import (
     collectives,
     from_replicas,
@@ -28,6 +27,7 @@ from outrider.sdk.restore.state_finder import StateFinder, newest_valid_step
 from outrider.sdk.restore.timeline import JobHistory, agreed_history
 from outrider.sdk.settings import RankIdentity
 from outrider.snapshots import StaleFenceError, raise_fence, replicas, validation
+from outrider.snapshots.copy_wire import NoAnswerError
 from outrider.snapshots.digest import digest
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders, write_holders

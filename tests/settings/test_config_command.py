@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from outrider.base.errors import InputError
+from outrider.cli.settings import first_file
+from outrider.cli.settings.command import config, settings
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
-from outrider.errors import InputError
-from outrider.settings import first_file
-from outrider.settings.command import config, settings
 
 SCONTROL = {
     "ping": "Slurmctld(primary) at head is UP",

@@ -18,9 +18,9 @@ from drills.simulate.record import EpisodeRecord, InjectedFault
 from drills.simulate.report import SimulatedJobTime, SimulatedStop, poisson_upper, quantile
 from drills.simulate.runner import draw_timeline, group_events
 from drills.simulate.scoring import score_baseline
+from outrider.base.errors import InputError
 from outrider.config.policy import Policy
-from outrider.errors import InputError
-from outrider.reliability import expected_ettr
+from outrider.model.reliability import expected_ettr
 
 POLICY = Policy(mode="act")
 

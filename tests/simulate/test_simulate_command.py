@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from drills.simulate.command import simulate
-from outrider.errors import InputError, OutriderError
+from outrider.base.errors import InputError, OutriderError
 
 CLASS_KEYS = {
     "n",

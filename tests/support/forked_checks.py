@@ -18,7 +18,7 @@ from support.forked_attempts import fork
 
 import outrider.sdk.checked_run
 import outrider.sdk.probe.step_recorder  # noqa: F401 - or each fork would import them
-from outrider.check_resume import command, kills, starts
+from outrider.cli.check_resume import command, kills, starts
 from outrider.cli.shell import main
 from outrider.sdk import attaching, log
 from outrider.sdk.probe import startup

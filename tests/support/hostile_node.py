@@ -24,8 +24,8 @@ from drills.harness.settings import free_members, make_secrets, watch_settings
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
-from outrider.fleet import Job
 from outrider.incidents import Verdict, Vote, WitnessView
+from outrider.model.fleet import Job
 from outrider.protocol.wire import SENT_HEADER, Heartbeat, signal_id
 from outrider.signals import KINDS, PAYLOADS, PHASES, Signal, encode_batch
 from testbed.stepped_witness import SteppedClock

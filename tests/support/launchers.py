@@ -12,7 +12,7 @@ from typing import Any
 
 from support.time_limits import path_with_startup
 
-from outrider.system.linux import die_with_parent
+from outrider.base.system.linux import die_with_parent
 
 SECONDS = 300.0
 RUN = (sys.executable, "-m", "outrider.cli.shell", "run")

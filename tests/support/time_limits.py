@@ -31,7 +31,7 @@ SERVICE_LIMITS = {
     "detectors.ledger.etcd_client": "CALL_SECONDS",
     "detectors.ledger.etcd_replica": "APPLY_SECONDS",
     "detectors.ledger.sqlite": "BUSY_SECONDS",
-    "detectors.operators.doctor": "HANDSHAKE_SECONDS LAG_SECONDS_MAX WITNESS_SECONDS_MAX",
+    "outrider.cli.operators.doctor": "HANDSHAKE_SECONDS LAG_SECONDS_MAX WITNESS_SECONDS_MAX",
     "detectors.witness.api.client": "Client.timeout_seconds",
     "detectors.witness.api.server": "HANDSHAKE_SECONDS UNPROVEN_SECONDS",
     "detectors.witness.history.leader_history": "ANSWER_SECONDS",
@@ -66,10 +66,10 @@ NODE_LIMITS = SDK_LIMITS | {
     "collectors.agent.uplink.transport": "BUSY_SECONDS",
     "collectors.runtime.types": "Collector.deadline_seconds",
     "drills.job.findings": "COPY_SECONDS",
-    "outrider.check_nodes.idle": "NVML_SECONDS",
-    "outrider.check_nodes.messages": "GRACE_SECONDS",
-    "outrider.check_nodes.workers": "EXIT_SECONDS",
-    "outrider.check_resume.starts": "_STRAGGLER_SECONDS",
+    "outrider.cli.check_nodes.idle": "NVML_SECONDS",
+    "outrider.cli.check_nodes.messages": "GRACE_SECONDS",
+    "outrider.cli.check_nodes.workers": "EXIT_SECONDS",
+    "outrider.cli.check_resume.starts": "_STRAGGLER_SECONDS",
     "outrider.launcher.agent_link": "ANSWER_SECONDS",
     "outrider.launcher.command": "START_SECONDS END_SECONDS",
     "outrider.launcher.coordinator": "KILL_SECONDS",
@@ -89,7 +89,7 @@ NODE_LIMITS = SDK_LIMITS | {
         "UNPROVEN_SECONDS"
     ),
     "outrider.sdk.overhead": "FIRST_SECONDS",
-    "outrider.system.site_commands": "SCONTROL_SECONDS",
+    "outrider.base.system.site_commands": "SCONTROL_SECONDS",
 }
 #: What a whole site has besides. No test with one expects a lost witness, or a slow job.
 SITE_LIMITS = {
@@ -97,7 +97,7 @@ SITE_LIMITS = {
     "alerts.schedulers.launcher": "START_SECONDS LauncherRestarts.start_seconds",
     "detectors.core.leader.incidents.quorum": "WITNESS_SECONDS",
     "detectors.core.rules.hosts.storage": "STORAGE_SECONDS",
-    "detectors.operators.doctor": "AGENT_START_SECONDS ARRIVAL_SECONDS",
+    "outrider.cli.operators.doctor": "AGENT_START_SECONDS ARRIVAL_SECONDS",
     "detectors.witness.service": "GRACE_SECONDS RESTART_SECONDS",
     "detectors.witness.status.node_states": "SILENT_SECONDS",
 }

@@ -9,13 +9,13 @@ import pytest
 from click.testing import CliRunner
 from fabric import NODES, ibnetdiscover, kubernetes, lldp, slurm_tree
 
+from outrider.base.errors import OutriderError
+from outrider.cli.topology.command import topology
+from outrider.cli.topology.discovered import DiscoveredSite, to_toml
 from outrider.config.fleet import FleetSection
 from outrider.config.site import read_config
-from outrider.errors import OutriderError
-from outrider.fleet import Cable, Fleet, Job, Node
-from outrider.topology.command import topology
-from outrider.topology.discovered import DiscoveredSite, to_toml
-from outrider.topology.graph import shared_parts, site_graph
+from outrider.model.fleet import Cable, Fleet, Job, Node
+from outrider.model.topology_graph import shared_parts, site_graph
 
 SITE = Fleet(
     nodes=tuple(
@@ -115,9 +115,9 @@ def test_agent_and_light_commands_do_not_import_networkx() -> None:
     modules = (
         "outrider",
         "outrider.sdk",
-        "outrider.fleet",
-        "outrider.topology.graph",
-        "outrider.topology.command",
+        "outrider.model.fleet",
+        "outrider.model.topology_graph",
+        "outrider.cli.topology.command",
         "collectors.agent.command",
     )
     code = f"import sys, {', '.join(modules)}; print('networkx' in sys.modules)"

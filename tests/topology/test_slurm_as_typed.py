@@ -2,8 +2,8 @@
 
 import pytest
 
-from outrider.errors import InputError
-from outrider.topology.sources import slurm
+from outrider.base.errors import InputError
+from outrider.cli.topology.sources import slurm
 
 
 def test_nodes_and_switches_may_be_in_one_file() -> None:

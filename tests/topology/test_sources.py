@@ -20,12 +20,12 @@ from fabric import (
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from outrider.errors import InputError
-from outrider.fleet import Node
-from outrider.parsers.text.hostlist import compress, expand
-from outrider.topology.command import as_json
-from outrider.topology.discovered import DiscoveredSite, to_toml
-from outrider.topology.sources import FORMATS, read_source
+from outrider.base.errors import InputError
+from outrider.base.hostlist import compress, expand
+from outrider.cli.topology.command import as_json
+from outrider.cli.topology.discovered import DiscoveredSite, to_toml
+from outrider.cli.topology.sources import FORMATS, read_source
+from outrider.model.fleet import Node
 
 NICS = {
     node: {f"mlx5_{device}": leaf(index, device) for device in (0, 1)}

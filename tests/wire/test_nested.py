@@ -18,7 +18,7 @@ from collectors.provider import _parse_object
 from collectors.runtime.types import CollectorError
 from detectors.ledger.views import CouncilView, read_leader_state
 from detectors.replay.trace import read_header, read_signals
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.protocol import wire
 from outrider.signals import Signal, decode_batch
 

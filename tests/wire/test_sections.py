@@ -5,6 +5,7 @@ from typing import get_type_hints
 
 import pytest
 
+from outrider.base.errors import InputError
 from outrider.config.agent import AgentSection
 from outrider.config.fleet import FleetSection
 from outrider.config.ledger import LedgerSection
@@ -12,7 +13,6 @@ from outrider.config.loader import ConfigError, load_sections
 from outrider.config.policy import PolicySection
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import SiteSection, read_config, site_policy
-from outrider.errors import InputError
 
 SECTIONS = {
     "site": SiteSection,

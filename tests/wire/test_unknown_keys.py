@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
 from detectors.replay.command import explain_incident, replay
+from outrider.base.unknown_keys import KEYS_MAX
 from outrider.config.loader import ConfigError
 from outrider.config.site import read_config, section_types
-from outrider.unknown_keys import KEYS_MAX
 
 HEAD: dict[str, Any] = {
     "kind": "fleet",

@@ -9,10 +9,10 @@ from witness_doubles import FLEET, Office
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.service import Witness
+from outrider.base.system.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import write_secret
 from outrider.config.site import read_config
-from outrider.system.clock import ManualClock
 
 
 @pytest.fixture

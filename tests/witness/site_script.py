@@ -10,10 +10,10 @@ from simulated_site import FLEET, LIFE, NODES, WITNESSES, Drop, ReportedFault, S
 from support.votes import make_vote
 
 from detectors.ledger.protocol import Control
+from outrider.base.system.clock import ManualClock
 from outrider.config.policy import Policy
 from outrider.incidents import Evidence, VoteDetails, vote_key
 from outrider.signals import Signal, Subject
-from outrider.system.clock import ManualClock
 from testbed.stored_incidents import encoded, read_incidents
 
 #: Events of one script: two minutes on average.

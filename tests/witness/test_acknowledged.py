@@ -26,12 +26,12 @@ from detectors.witness.service import Witness
 from drills.chaos.plan import make_plan
 from drills.chaos.site import write_config
 from drills.harness.settings import free_members
+from outrider.base.system.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, read_config
 from outrider.incidents import Verdict, Vote, VoteDetails, WitnessView, confirmation
 from outrider.signals import Signal, Subject, encode_batch
-from outrider.system.clock import ManualClock
 
 
 class FullLedger(SqliteLedger):

@@ -12,11 +12,11 @@ from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.api import agent_protocol, agents
 from detectors.witness.api.server import Access, HttpRoutes, Role, serve
 from drills.harness.settings import free_members
+from outrider.base.system.clock import SystemClock
 from outrider.config.site import Config
 from outrider.protocol.credentials import NodeKeys, issue_credential
 from outrider.protocol.wire import Order, decode_acknowledgement, decode_orders
 from outrider.signals import Signal, encode_batch
-from outrider.system.clock import SystemClock
 from outrider.witness_client import WitnessConnection
 
 KEY = b"k" * 32

@@ -15,7 +15,7 @@ from detectors.witness.operator_input import accept_part, put_command
 from detectors.witness.status.alert_states import next_alerts
 from drills.harness.settings import node_settings
 from outrider.config.alerts import AlertsConfig
-from outrider.incident_alerts import IncidentAlert
+from outrider.incidents.alerts import IncidentAlert
 from outrider.protocol.wire import STOPPING_LAG, Heartbeat
 from outrider.signals import Signal
 from testbed.stepped_witness import SteppedClock, SteppedWitness

@@ -15,10 +15,10 @@ from detectors.witness.sources.redfish import RedfishClient
 from detectors.witness.status.fleet_coverage import FleetCoverage
 from detectors.witness.status.metrics import coverage_readings
 from detectors.witness.status.recent_state import RecentState
+from outrider.base.system.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.config.power import PowerSection
-from outrider.fleet import Fleet, Node
-from outrider.system.clock import ManualClock
+from outrider.model.fleet import Fleet, Node
 
 FAILED = {"State": "Enabled", "Health": "Critical"}
 NODES = [f"n{index}" for index in range(12)]

@@ -23,8 +23,8 @@ from witness_doubles import CaughtUp
 
 from detectors.ledger import etcd, etcd_replica, protocol, sqlite, statements
 from detectors.ledger.etcd import EtcdLedger
+from outrider.base.system.clock import ManualClock
 from outrider.config.ledger import LedgerSection
-from outrider.system.clock import ManualClock
 from testbed.stored_incidents import read_incident, read_incidents
 
 #: Scripts that are played, six times each, and the first of them; a night may play more.

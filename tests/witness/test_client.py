@@ -7,8 +7,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from detectors.witness.api.client import Client, RefusedError
+from outrider.base.errors import OutriderError
 from outrider.config.site import read_config
-from outrider.errors import OutriderError
 
 
 @contextmanager

@@ -4,15 +4,15 @@ import socket
 
 import pytest
 
-from detectors.operators import up
 from detectors.witness.service import FORGED_SECONDS, HeartbeatReceiver, Witness
 from drills.harness.ports import free_port, free_ports
+from outrider.base.errors import InputError
+from outrider.base.system.clock import ManualClock
+from outrider.cli.operators import up
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config
 from outrider.config.witness import Member, WitnessSection
-from outrider.errors import InputError
 from outrider.protocol.wire import Heartbeat, pack_heartbeat
-from outrider.system.clock import ManualClock
 
 KEY, OTHER = b"k" * 32, b"x" * 32
 SECURITY = SecuritySection()

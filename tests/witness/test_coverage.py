@@ -10,12 +10,13 @@ from click.testing import CliRunner
 from collectors.agent.collector_reports import REPEAT_SECONDS, CollectorReports
 from collectors.agent.supervisor import CollectorState
 from detectors.ledger.views import CouncilView, SiteStatus, read_leader_state
-from detectors.operators import commands
 from detectors.witness.api import client as api_client
 from detectors.witness.status.fleet_coverage import FleetCoverage
 from detectors.witness.status.metrics import coverage_readings
 from detectors.witness.status.recent_state import RecentState
-from outrider.coverage import (
+from outrider.base.system.clock import ManualClock
+from outrider.cli.operators import commands
+from outrider.model.coverage import (
     COLLECTOR_REPORT,
     GAPS_MAX,
     NAMES_CHARS_MAX,
@@ -28,10 +29,9 @@ from outrider.coverage import (
     host_list,
     summarize,
 )
-from outrider.fleet import Fleet, Node
+from outrider.model.fleet import Fleet, Node
+from outrider.model.site_health import HealthCheck, HealthProblem, SiteHealth
 from outrider.signals import Signal
-from outrider.site_health import HealthCheck, HealthProblem, SiteHealth
-from outrider.system.clock import ManualClock
 
 NAMES = ("kmsg", "nvml", "ports", "disks", "processes")
 

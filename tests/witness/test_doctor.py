@@ -13,18 +13,18 @@ import msgspec
 import pytest
 from aiohttp.test_utils import TestServer
 
-from detectors.operators import doctor
-from detectors.operators.doctor import (
+from detectors.witness.api import trial_heartbeats
+from detectors.witness.api.server import Access, HttpRoutes
+from detectors.witness.intake.heartbeat_receiver import HeartbeatReceiver
+from drills.harness.ports import free_port
+from outrider.cli.operators import doctor
+from outrider.cli.operators.doctor import (
     CheckedNode,
     CheckResult,
     check_memory_folder,
     check_snapshot_folder,
 )
-from detectors.operators.up import write_starter
-from detectors.witness.api import trial_heartbeats
-from detectors.witness.api.server import Access, HttpRoutes
-from detectors.witness.intake.heartbeat_receiver import HeartbeatReceiver
-from drills.harness.ports import free_port
+from outrider.cli.operators.up import write_starter
 from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection, NodeEntry

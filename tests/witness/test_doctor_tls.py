@@ -7,10 +7,10 @@ import pytest
 from aiohttp import web
 from tls_files import authority, signed
 
-from detectors.operators.doctor import CheckedNode, CheckResult, check_certificates
 from detectors.witness.api import server
+from outrider.base.system.tls import server_context
+from outrider.cli.operators.doctor import CheckedNode, CheckResult, check_certificates
 from outrider.config.site import read_config
-from outrider.system.tls import server_context
 
 pytestmark = pytest.mark.real
 

@@ -20,7 +20,6 @@ from detectors.core.witness.engine import Engine
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control, encode_body
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import StatusView, read_leader_state, read_view
-from detectors.operators.terminal_output import print_status
 from detectors.witness.engine_runner import Announce, EngineRunner
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.service import Witness
@@ -31,11 +30,12 @@ from detectors.witness.status.recent_state import (
     RecentState,
 )
 from drills.harness.settings import free_members, make_secrets, node_settings, watch_settings
+from outrider.base.system.clock import ManualClock
+from outrider.cli.operators.terminal_output import print_status
 from outrider.config.policy import Policy
 from outrider.config.site import read_config
-from outrider.fleet import Fleet, Job, Node
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import JobPayload, Signal, validate
-from outrider.system.clock import ManualClock
 from testbed.stepped_witness import SteppedClock, SteppedWitness
 
 

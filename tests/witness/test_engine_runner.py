@@ -16,10 +16,10 @@ from detectors.core.witness.engine import Engine
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.local_state.journal import Journal, Ring
+from outrider.base.system.clock import ManualClock
 from outrider.config.policy import Policy
 from outrider.incidents import CopyRequest, ProbeRequest, Vote
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 
 @pytest.fixture

@@ -11,15 +11,15 @@ from detectors.replay.runner import Replay
 from detectors.replay.trace import read_header, read_signals
 from detectors.witness.local_state.journal import Journal, merge
 from detectors.witness.service import Witness
+from outrider.base.errors import InputError
+from outrider.base.system.clock import ManualClock
 from outrider.config.policy import Policy
 from outrider.config.site import read_config
-from outrider.errors import InputError
-from outrider.fleet import Fleet, Node
-from outrider.fleet_change import FLEET_CHANGE
 from outrider.incidents import IncidentChange
+from outrider.model.fleet import Fleet, Node
+from outrider.model.fleet_change import FLEET_CHANGE
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 
 class Site:

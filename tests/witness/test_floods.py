@@ -16,8 +16,8 @@ from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api import server
 from detectors.witness.api.server import Access, HttpRoutes, Role, answer, serve
+from outrider.base.system.tls import server_context, verifying_context
 from outrider.config.site import Config
-from outrider.system.tls import server_context, verifying_context
 
 TOKEN = "a" * 32
 

@@ -9,10 +9,10 @@ import pytest
 
 from detectors.witness.service import HeartbeatReceiver
 from drills.harness.settings import node_settings
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
+from outrider.base.system.clock import ManualClock
 from outrider.protocol.heartbeat_signals import as_signal
 from outrider.protocol.wire import Heartbeat, pack_heartbeat
-from outrider.system.clock import ManualClock
 from testbed.stepped_witness import SteppedClock, SteppedWitness
 
 KEY = b"k" * 32

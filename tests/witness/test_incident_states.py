@@ -11,8 +11,8 @@ from site_script import suspect
 
 from detectors.ledger import protocol, sqlite, statements
 from detectors.ledger.protocol import Control
+from outrider.base.system.clock import ManualClock
 from outrider.config.policy import Mode, Policy
-from outrider.system.clock import ManualClock
 from testbed.stored_incidents import encoded, read_incident, read_incidents
 
 Start = Callable[[Policy], Awaitable[SimulatedSite]]

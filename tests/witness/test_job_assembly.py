@@ -12,8 +12,8 @@ from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.intake.job_membership import JOBS_MAX, JobAssembler
 from detectors.witness.local_state.journal import Journal
+from outrider.base.system.clock import ManualClock
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 
 def report(

@@ -10,10 +10,10 @@ from witness_doubles import FLEET, RecentWithEngine
 from detectors.witness.history import node_log
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.history.report import Period, site_report
-from outrider.fleet import Fleet
-from outrider.formats import LaterFormatError
+from outrider.base.system.clock import ManualClock
+from outrider.model.fleet import Fleet
+from outrider.model.formats import LaterFormatError
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 
 class Site:

@@ -11,9 +11,9 @@ from detectors.witness.api.operators import Refusal, find_job
 from detectors.witness.api.teams import JobScope
 from detectors.witness.intake.job_entries import JobEntries
 from detectors.witness.status.recent_state import RecentState
-from outrider.fleet import Fleet
+from outrider.base.system.clock import SystemClock
+from outrider.model.fleet import Fleet
 from outrider.signals import Signal
-from outrider.system.clock import SystemClock
 
 
 def found(given, *states):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from detectors.witness.local_state.journal import Journal, merge
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.signals import Signal
 
 

@@ -13,9 +13,9 @@ from detectors.witness.local_state import journal as journal_module
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.local_state.journal_files import SIGNALS, closed_files, merge
 from detectors.witness.local_state.journal_retention import JournalRetention
+from outrider.base.errors import InputError
 from outrider.config.witness import WitnessSection
-from outrider.errors import InputError
-from outrider.fleet import Fleet
+from outrider.model.fleet import Fleet
 from outrider.signals import Signal
 
 NODES = ("n1", "n2", "n3")

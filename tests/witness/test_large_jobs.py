@@ -11,7 +11,7 @@ from detectors.witness.intake.job_descriptions import BatchDecoder
 from detectors.witness.intake.job_membership import typed_job
 from detectors.witness.intake.node_rights import NodeRights
 from detectors.witness.order_board import OrderBoard
-from outrider.fleet import Job
+from outrider.model.fleet import Job
 from outrider.protocol.wire import Order, decode_orders, rank_ranges
 from outrider.signals import Signal, encode_batch
 

@@ -27,9 +27,9 @@ from outrider.incidents import (
     VoteDetails,
     WitnessView,
 )
-from outrider.node_conditions import NodeChange
-from outrider.refusals import parse_refusal
-from outrider.restart_phases import RestartPhases
+from outrider.model.node_conditions import NodeChange
+from outrider.model.refusals import parse_refusal
+from outrider.model.restart_phases import RestartPhases
 from outrider.signals import Signal, Subject
 from testbed.stored_incidents import encoded, read_incident, read_incidents
 

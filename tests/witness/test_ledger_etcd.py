@@ -29,8 +29,8 @@ from detectors.ledger.protocol import (
 )
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import write_secret
-from outrider.formats import LaterFormatError
 from outrider.incidents import VoteDetails
+from outrider.model.formats import LaterFormatError
 from outrider.protocol.wire import Order
 from testbed.stored_incidents import encoded, incident_write, read_incident, read_incidents
 

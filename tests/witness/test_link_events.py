@@ -1,9 +1,9 @@
 """The repeated state of a large fleet's healthy links does not displace the nodes' events."""
 
 from detectors.witness.status.recent_state import CHARTED_NODES_MAX, RecentState
-from outrider.fleet import Fleet, Node
+from outrider.base.system.clock import SystemClock
+from outrider.model.fleet import Fleet, Node
 from outrider.signals import Signal
-from outrider.system.clock import SystemClock
 
 
 def test_only_trouble_and_its_end_are_events():

@@ -17,12 +17,12 @@ from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.leading.leader import FAULTS_PER_ROUND, Leader, VoteBacklog
 from detectors.witness.local_state.journal import Journal
+from outrider.base.system.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Action, VoteDetails
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.signals import Subject
-from outrider.system.clock import ManualClock
 
 WITNESSES = ("w1", "w2", "w3")
 

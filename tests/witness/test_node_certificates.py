@@ -6,10 +6,10 @@ from pathlib import Path
 from msgspec.structs import replace
 from tls_files import authority, signed
 
-from detectors.operators.doctor import request_orders
 from detectors.witness.api.client import Client
 from detectors.witness.service import Witness
 from drills.harness.settings import free_members, make_secrets, watch_settings
+from outrider.cli.operators.doctor import request_orders
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 

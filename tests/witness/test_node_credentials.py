@@ -17,6 +17,7 @@ from detectors.witness.api.server import Access, HttpRoutes, Role
 from detectors.witness.intake.node_rights import NodeRights
 from detectors.witness.operator_input import REVOKED
 from detectors.witness.status.metrics import Histograms, Metrics
+from outrider.base.system.clock import SystemClock
 from outrider.config.policy import Policy
 from outrider.config.site import Config
 from outrider.config.witness import Member
@@ -30,7 +31,6 @@ from outrider.protocol.credentials import (
     unwrap_keys,
 )
 from outrider.signals import Signal, encode_batch
-from outrider.system.clock import SystemClock
 
 KEY = b"k" * 32
 N1, N2, N3, SERVICE = (issue_credential(KEY, node, 1000) for node in ("n1", "n2", "n3", EVERY_NODE))

@@ -11,7 +11,7 @@ from detectors.witness.intake.node_rights import (
     WAIT_SECONDS,
     NodeRights,
 )
-from outrider.fleet import Job
+from outrider.model.fleet import Job
 from outrider.signals import Signal
 
 TRAINING = Job(job="j", slots=(("n1", 0), ("n1", 1), ("n2", 0), ("n3", 0)))

@@ -16,16 +16,16 @@ from witness_doubles import FLEET, change, ledger_writes
 from detectors.ledger.protocol import AuditRecord, Commit, Control, StoredIncident
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import AuditView, IncidentView, SiteStatus, read_view
-from detectors.operators import commands, terminal_output
 from detectors.witness.api import operators
 from detectors.witness.api.client import RefusedError
 from detectors.witness.api.operators import check_approval
 from detectors.witness.api.server import Access, HttpRoutes, Refusal, Role
 from detectors.witness.status.metrics import Histograms, Metrics
+from outrider.cli.operators import commands, terminal_output
 from outrider.config.policy import Policy, ScopeRule
 from outrider.config.site import Config
 from outrider.incidents import OperatorEvent
-from outrider.refusals import parse_refusal
+from outrider.model.refusals import parse_refusal
 from testbed.stored_incidents import encoded, incident_write
 
 OPERATOR = {"Authorization": f"Bearer {'o' * 32}"}

@@ -13,7 +13,6 @@ from witness_doubles import FLEET, action, change
 
 from dashboards.report.command import report
 from detectors.ledger.protocol import Commit
-from detectors.operators import commands
 from detectors.witness.api import operators, reports
 from detectors.witness.api.server import Access, HttpRoutes
 from detectors.witness.history.coverage_log import CoverageSpan, period_coverage
@@ -25,12 +24,13 @@ from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.service import OUTAGE_REFRESH_SECONDS
 from detectors.witness.status.metrics import Histograms, Metrics
 from detectors.witness.status.recent_state import RecentState
+from outrider.base.errors import OutriderError
+from outrider.cli.operators import commands
 from outrider.config.policy import Policy
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import read_config
-from outrider.coverage import Gap, summarize
-from outrider.errors import OutriderError
 from outrider.incidents import OperatorEvent
+from outrider.model.coverage import Gap, summarize
 
 HOUR = 3600.0
 MARKUP = "vision-<b>[red]"

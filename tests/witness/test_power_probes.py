@@ -15,10 +15,10 @@ from detectors.witness.sources import bmc_parts
 from detectors.witness.sources.bmc_parts import SEARCH_SECONDS
 from detectors.witness.sources.bmc_sensors import BmcSensors
 from detectors.witness.sources.power import PowerProbes
+from outrider.base.system.clock import ManualClock
 from outrider.config.power import PowerSection
-from outrider.fleet import Fleet, Node
+from outrider.model.fleet import Fleet, Node
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 
 @pytest.fixture

@@ -7,10 +7,10 @@ from witness_doubles import FLEET, RecentWithEngine
 
 from detectors.witness.status import recent_state as module
 from detectors.witness.status.recent_state import RecentState
-from outrider.fleet import Fleet
+from outrider.base.system.clock import ManualClock
 from outrider.incidents import JobCondition, Lifecycle
+from outrider.model.fleet import Fleet
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from collectors.agent.jobs.ranks import ProgressReporter
 from detectors.replay.trace import read_header, read_signals
 from detectors.witness.api.agents import SignalIntake
 from detectors.witness.local_state.journal import Journal, merge
-from outrider.fleet import Fleet, Node
+from outrider.model.fleet import Fleet, Node
 from outrider.protocol import progress_page
 from outrider.protocol.cells import METRICS
 from outrider.sdk.watch.progress import merge_metrics

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from detectors.operators.restart_request import request_restart, request_snapshot
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
+from outrider.cli.operators.restart_request import request_restart, request_snapshot
 
 ORDERED = {"event": "action", "action": "restart"}
 

@@ -18,12 +18,12 @@ from detectors.witness.api.agents import SignalIntake
 from detectors.witness.api.server import Access, HttpRoutes, Role
 from detectors.witness.intake.routine_queue import RoutineQueue
 from detectors.witness.status.metrics import Histograms, Metrics
+from outrider.base.system.clock import SystemClock
 from outrider.config.policy import Policy
 from outrider.config.site import Config
 from outrider.protocol.step_summaries import summarize
 from outrider.protocol.wire import FORMAT_HEADER, Order, signal_id
 from outrider.signals import Signal, encode_batch
-from outrider.system.clock import SystemClock
 
 AGENT, VIEWER, OPERATOR = (
     {"Authorization": f"Bearer {word}"} for word in ("a" * 32, "v" * 32, "o" * 32)

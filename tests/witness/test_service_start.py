@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from detectors.operators import up
-from detectors.operators.up import write_starter
+from outrider.base.system.service_start import BAD_SETTINGS, TRY_AGAIN
+from outrider.cli.operators import up
+from outrider.cli.operators.up import write_starter
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
-from outrider.system.service_start import BAD_SETTINGS, TRY_AGAIN
 
 pytestmark = pytest.mark.real
 UNITS = sorted((Path(__file__).parents[2] / "deploy/systemd").glob("*.service"))

@@ -6,17 +6,17 @@ import socket
 import pytest
 
 from detectors.ledger.views import JobStatus
-from detectors.operators.node_lists import chosen_nodes
 from detectors.witness.sources.node_probes import NodeProbes
 from detectors.witness.status.health import ServiceFacts, judge_health
 from detectors.witness.status.service_reports import DELIVERER, ServiceReport, ServiceReporter
 from drills.harness.settings import node_settings
+from outrider.base.errors import InputError
+from outrider.base.system.clock import SystemClock
+from outrider.cli.operators.node_lists import chosen_nodes
 from outrider.config.agent import AgentSection
 from outrider.config.fleet import FleetSection
 from outrider.config.site import read_config
-from outrider.coverage import summarize
-from outrider.errors import InputError
-from outrider.system.clock import SystemClock
+from outrider.model.coverage import summarize
 
 UP = {"w1": True, "w2": True, "w3": True}
 

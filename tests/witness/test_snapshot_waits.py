@@ -12,10 +12,10 @@ from witness_doubles import Office, action, change
 
 from detectors.ledger import etcd, etcd_replica, make_ledger, sqlite, statements
 from detectors.witness.local_state.journal import Journal
+from outrider.base.system.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import ActionResult
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 SNAPSHOT = replace(action("snapshot", "s", job="j1", ranks=[0]), deadline_seconds=5.0)
 RESTART = replace(action("restart", "r", fence=2, job="j1"), after=("s",))

@@ -25,11 +25,11 @@ from detectors.ledger.statements import (
     leader_state,
     read_votes,
 )
+from outrider.base.system.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import FaultRule, Policy
 from outrider.incidents import Vote
 from outrider.protocol.wire import Order
-from outrider.system.clock import ManualClock
 from testbed.stored_incidents import read_incident, read_incidents
 
 DATA = Path(__file__).parent / "data"

@@ -13,6 +13,7 @@ from detectors.witness.local_state.acknowledged import AcknowledgedStore
 from detectors.witness.local_state.journal import merge
 from detectors.witness.service import Witness
 from drills.harness.settings import free_members, make_secrets, node_settings, watch_settings
+from outrider.base.system.clock import ManualClock
 from outrider.config.ledger import LedgerSection
 from outrider.config.site import read_config
 from outrider.protocol import restart_summaries
@@ -20,7 +21,6 @@ from outrider.protocol.heartbeat_signals import as_signal
 from outrider.protocol.step_summaries import summarize
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import Signal, encode_batch
-from outrider.system.clock import ManualClock
 
 NODES = [f"n{number}" for number in range(5)]
 START = {"attempt": 1, "launch": "a"}

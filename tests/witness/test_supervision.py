@@ -8,9 +8,9 @@ import pytest
 import structlog
 
 from detectors.ledger.protocol import LedgerError
-from detectors.operators import up
+from outrider.base.errors import InputError, OutriderError
+from outrider.cli.operators import up
 from outrider.config.site import read_config
-from outrider.errors import InputError, OutriderError
 
 
 @pytest.mark.parametrize(

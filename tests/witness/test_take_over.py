@@ -13,8 +13,8 @@ from detectors.core.leader.stored_state import decode_state
 from detectors.ledger.protocol import Control
 from detectors.witness.leading.leader import stored_commands
 from outrider.config.policy import Policy
-from outrider.formats import LaterFormatError
 from outrider.incidents import ActionResult, OperatorEvent, ResultDetail, Verdict, Vote, VoteDetails
+from outrider.model.formats import LaterFormatError
 from outrider.signals import Signal
 from testbed.stored_incidents import encoded, read_incident, read_incidents
 

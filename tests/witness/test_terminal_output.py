@@ -4,12 +4,12 @@ import pytest
 
 from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.views import IncidentView, StatusView, read_leader_state, read_view
-from detectors.operators.terminal_output import node_texts, print_incident, print_status
 from detectors.witness.status.recent_state import RecentState
 from drills.harness.core_cluster import Cluster
-from outrider.fleet import Fleet
+from outrider.base.system.clock import SystemClock
+from outrider.cli.operators.terminal_output import node_texts, print_incident, print_status
+from outrider.model.fleet import Fleet
 from outrider.signals import Signal
-from outrider.system.clock import SystemClock
 
 
 def test_status_names_quarantined_nodes_and_repairs(capsys: pytest.CaptureFixture[str]) -> None:

@@ -7,8 +7,8 @@ import pytest
 
 from detectors.ledger.protocol import LedgerReplacedError
 from detectors.witness.service import Witness
+from outrider.base.system.clock import ManualClock
 from outrider.signals import Signal
-from outrider.system.clock import ManualClock
 
 
 class CallRecorder:

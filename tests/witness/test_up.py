@@ -14,15 +14,15 @@ from typing import Any
 
 import pytest
 
-from detectors.operators.up import write_starter
 from detectors.witness.api.client import Client
 from detectors.witness.local_state.journal import merge
 from drills.harness.ports import free_ports
 from drills.harness.settings import watch_settings
+from outrider.base.errors import InputError, OutriderError
+from outrider.cli.operators.up import write_starter
 from outrider.config.security import SecuritySection
 from outrider.config.site import SiteSection, read_config
 from outrider.config.witness import Member, WitnessSection
-from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import SENT_HEADER, signal_id
 from outrider.signals import Signal, encode_batch
 
@@ -212,8 +212,8 @@ async def test_up_writes_a_configuration_if_there_is_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("detectors.operators.up.HTTP_PORT", free_ports(3)[0])
-    monkeypatch.setattr("detectors.operators.up.HEARTBEAT_PORT", free_ports(3)[0])
+    monkeypatch.setattr("outrider.cli.operators.up.HTTP_PORT", free_ports(3)[0])
+    monkeypatch.setattr("outrider.cli.operators.up.HEARTBEAT_PORT", free_ports(3)[0])
     write_starter(tmp_path / "outrider.toml")
     config = read_config(tmp_path / "outrider.toml")
     assert [member.name for member in config.get(WitnessSection).members] == ["w1", "w2", "w3"]

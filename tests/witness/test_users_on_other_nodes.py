@@ -3,7 +3,7 @@
 import pytest
 
 from detectors.witness.intake.node_rights import REPORT_SECONDS, NodeRights
-from outrider.fleet import Job
+from outrider.model.fleet import Job
 from outrider.signals import Signal
 
 OTHER = 1001

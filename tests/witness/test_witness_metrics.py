@@ -10,10 +10,10 @@ from detectors.ledger.views import read_leader_state
 from detectors.witness.status.metrics import DecisionCounts, fleet_state, open_incidents
 from detectors.witness.status.node_states import NodeStates
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, NodeTarget, State
-from outrider.metrics import INCIDENT_LABELS
-from outrider.refusals import parse_refusal
+from outrider.model.fleet import Fleet, Node
+from outrider.model.metrics import INCIDENT_LABELS
+from outrider.model.refusals import parse_refusal
 from outrider.signals import Subject
 
 

@@ -9,7 +9,7 @@ from witness_doubles import FLEET, action_target, change, ledger_writes, record
 from detectors.witness import webhook_bodies
 from outrider.config.policy import Policy
 from outrider.incidents import Action, ActionName, NodeTarget, Replace
-from outrider.refusals import parse_refusal
+from outrider.model.refusals import parse_refusal
 
 JOBS = {job.job: job for job in FLEET.jobs}
 

@@ -16,8 +16,8 @@ from detectors.witness.leading.leader import Leader
 from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.status.recent_state import RecentState
+from outrider.base.system.clock import ManualClock
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import (
     TARGETS,
     Action,
@@ -29,11 +29,11 @@ from outrider.incidents import (
     State,
     Vote,
 )
+from outrider.model.fleet import Fleet, Job, Node
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import Signal, Subject, reported_key
-from outrider.system.clock import ManualClock
 
 FLEET = Fleet(
     nodes=tuple(

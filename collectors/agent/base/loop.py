@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from outrider.system.clock import Clock, SystemClock
+from outrider.base.system.clock import Clock, SystemClock
 
 Callback = Callable[[], None]
 

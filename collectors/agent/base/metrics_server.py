@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.metrics import MetricsExposition
-from outrider.errors import InputError
-from outrider.system.addresses import is_loopback
-from outrider.system.gzip_responses import accepts_gzip, to_gzip
+from outrider.base.errors import InputError
+from outrider.base.system.addresses import is_loopback
+from outrider.base.system.gzip_responses import accepts_gzip, to_gzip
 
 if TYPE_CHECKING:
-    from outrider.system.tls import ReloadingContext
+    from outrider.base.system.tls import ReloadingContext
 
 #: Concurrent scrapes; two Prometheus servers and an operator are three. For a further one, the
 #: address with most connections loses its oldest.

@@ -8,10 +8,10 @@ import time
 from pathlib import Path
 
 from collectors.runtime.files import replace_file
+from outrider.base.errors import InputError
+from outrider.base.rank_environment import AGENT_LOCK, MEMORY_DIR
+from outrider.base.system.safe_paths import check_folder, make_folder, set_aside_foreign
 from outrider.config.agent import AgentSection
-from outrider.errors import InputError
-from outrider.rank_environment import AGENT_LOCK, MEMORY_DIR
-from outrider.system.safe_paths import check_folder, make_folder, set_aside_foreign
 
 #: How long an agent that ends waits for its disk, seconds.
 LAST_SAVE_SECONDS = 1.0

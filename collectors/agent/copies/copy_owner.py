@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot
 from collectors.agent.copies.partner import PartnerCopies
-from outrider.job_keys import job_key, may_be_same
+from outrider.model.job_keys import job_key, may_be_same
 from outrider.protocol.area import WhyGone
 
 #: Jobs of which it is remembered why their copies are gone.

@@ -41,7 +41,8 @@ from collectors.agent.copies.partner_messages import (
 from collectors.agent.copies.partner_sender import CopySender
 from collectors.agent.copies.partner_store import TIDY_SECONDS, CopyStore, pieces
 from outrider.protocol import area
-from outrider.protocol.copy_wire import (
+from outrider.protocol.wire import UNREADABLE
+from outrider.snapshots.copy_wire import (
     NONCE_BYTES,
     TIMEOUT_SECONDS,
     SignedHeader,
@@ -50,7 +51,6 @@ from outrider.protocol.copy_wire import (
     send_header,
     send_header_slowly,
 )
-from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots.digest import SLOW_KIND, Digest
 from outrider.snapshots.errors import RestoreError
 

@@ -2,7 +2,7 @@
 
 For each copy the sender opens a connection:
 
-    sender:   `CopyHeader`, signed as `outrider.protocol.copy_wire` describes
+    sender:   `CopyHeader`, signed as `outrider.snapshots.copy_wire` describes
     receiver: `GO_ON`, or `REFUSED`
     sender:   the copy, then its digest, signed; an empty one if the rank replaced it meanwhile
     receiver: `KEPT` if the copy arrived undamaged, else `NOT_KEPT`

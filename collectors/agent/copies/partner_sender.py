@@ -34,14 +34,14 @@ from collectors.agent.copies.partner_store import TIDY_SECONDS, CopyStore, piece
 from collectors.runtime.files import replace_file
 from outrider.config.witness import Member
 from outrider.protocol import area
-from outrider.protocol.copy_wire import (
+from outrider.protocol.credentials import NodeCredential
+from outrider.snapshots.copy_wire import (
     HEADER_BYTES_MAX,
     NONCE_BYTES,
     TIMEOUT_SECONDS,
     receive,
     send_header,
 )
-from outrider.protocol.credentials import NodeCredential
 from outrider.snapshots.digest import Digest, digest_kind
 from outrider.witness_client import REQUEST_ERRORS, WitnessClient
 

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 #: From asm-generic/socket.h; Linux has it since 4.13.
 _SO_PEERGROUPS: Final = 59

@@ -16,7 +16,7 @@ import msgspec
 
 from collectors.runtime.files import replace_file
 from collectors.runtime.pidfd import process_parent, process_start_ticks, process_state
-from outrider.job_keys import id_of, job_key, may_be_same, name_of
+from outrider.model.job_keys import id_of, job_key, may_be_same, name_of
 from outrider.protocol.wire import UNREADABLE
 
 #: Of the file that the next agent of this boot reads. Format 1 had no ids.

@@ -20,8 +20,14 @@ from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank
 from collectors.agent.jobs.allowed_users import AllowedUsers
 from collectors.runtime.pidfd import process_start_ticks
-from outrider.errors import InputError
-from outrider.job_keys import job_key, may_be_same
+from outrider.base.errors import InputError
+from outrider.base.system.nesting import (
+    check_depth,
+    load_json,
+)
+from outrider.base.token_bucket import TokenBucket
+from outrider.model.job_keys import job_key, may_be_same
+from outrider.model.timeout_order import SiteTimeouts
 from outrider.protocol.local_socket import launcher as launcher_messages
 from outrider.protocol.local_socket import rank as rank_messages
 from outrider.protocol.local_socket.launcher import (
@@ -45,12 +51,6 @@ from outrider.protocol.local_socket.rank import (
 )
 from outrider.protocol.wire import UNREADABLE, Order
 from outrider.signals import KINDS, JobOwner
-from outrider.system.nesting import (
-    check_depth,
-    load_json,
-)
-from outrider.timeout_order import SiteTimeouts
-from outrider.token_bucket import TokenBucket
 
 #: A flight record of thousands of groups fits.
 LINE_BYTES_MAX = 1 << 20

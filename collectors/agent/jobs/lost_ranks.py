@@ -24,11 +24,11 @@ import msgspec
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank, Slot
 from collectors.agent.copies.partner import PartnerCopies
-from outrider.job_keys import job_key, may_be_same
+from outrider.base.system.linux import memory_file, pidfd_open
+from outrider.model.job_keys import job_key, may_be_same
 from outrider.protocol.area import EACH_STEP
 from outrider.protocol.lost_ranks import WRITER_COMMAND, LostRanks, OrderedSnapshot, WrittenSnapshot
 from outrider.protocol.wire import Order
-from outrider.system.linux import memory_file, pidfd_open
 
 #: A rank whose side thread has not written to its progress page for this long cannot write its
 #: state.

@@ -17,10 +17,10 @@ from collectors.agent.base.slots import ConnectedRank
 from collectors.agent.jobs.local_socket import Connection
 from collectors.agent.jobs.rank_work import TreeCounters, read_trees, use_between
 from collectors.runtime.pidfd import open_pidfd
-from outrider.job_keys import job_key
+from outrider.base.system.linux import pidfd_send_signal
+from outrider.model.job_keys import job_key
 from outrider.protocol.local_socket.rank import StackRequest, encode
 from outrider.signals import Signal, SignalData
-from outrider.system.linux import pidfd_send_signal
 
 #: A rank that has not answered in this time cannot run Python, and is asked by a signal.
 ANSWER_SECONDS = 2.0

@@ -3,8 +3,8 @@
 import socket
 from collections.abc import Callable
 
+from outrider.base.errors import InputError
 from outrider.config.witness import Member
-from outrider.errors import InputError
 from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import address_family
 from outrider.protocol.wire import (

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from collectors.runtime.files import replace_file
-from outrider.job_keys import job_key
+from outrider.model.job_keys import job_key
 from outrider.protocol.wire import UNREADABLE, Order
 
 #: Executed orders and jobs remembered; a witness forgets its own orders long before.

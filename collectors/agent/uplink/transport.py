@@ -13,6 +13,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from collectors.agent.uplink.spool import Spool, SpoolEntry
+from outrider.base.system.tls import EventLog
 from outrider.config.witness import Member
 from outrider.protocol.wire import (
     BOOT_HEADER,
@@ -24,7 +25,6 @@ from outrider.protocol.wire import (
     decode_acknowledgement,
     decode_orders,
 )
-from outrider.system.tls import EventLog
 from outrider.witness_client import WitnessConnection
 
 #: Bounds of a batch, as in the contract.

@@ -1,4 +1,5 @@
-// Commands that operators copy. Every name stays one argument, as in outrider/shell_commands.py.
+// Commands that operators copy. Every name stays one argument, as in
+// outrider/base/shell_commands.py.
 
 const UNPRINTABLE = /(?! )[\p{C}\p{Z}]/u;
 const SHORT_ESCAPES = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };

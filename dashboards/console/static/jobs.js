@@ -10,7 +10,7 @@ import { JobTimeline } from "./jobtimeline.js";
 const EVERY_MS = 2000;
 /** The time line comes from files, and is read less often. */
 const INTERVALS_MS = 5000;
-/** As in `outrider.rank_environment`: the second start of a job begins with attempt 1001. */
+/** As in `outrider.base.rank_environment`: the second start of a job begins with attempt 1001. */
 const ATTEMPTS_IN_START = 1000;
 
 function attemptText(attempt) {

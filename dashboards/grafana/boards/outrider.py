@@ -18,7 +18,7 @@ from dashboards.grafana.panels import (
     state_timeline,
     table_panel,
 )
-from outrider.system.tls import EXPIRY_CRITICAL_SECONDS, EXPIRY_WARNING_SECONDS
+from outrider.base.system.tls import EXPIRY_CRITICAL_SECONDS, EXPIRY_WARNING_SECONDS
 
 _STEP: Final = "$__rate_interval"
 _NUMBERS: Final = (

@@ -28,12 +28,12 @@ from detectors.core.cluster.job_starts import (
 from detectors.core.cluster.table_quotas import eviction_candidates, job_capacity
 from detectors.core.cluster.topology import Topology, topology_of
 from detectors.core.cluster.window import NEVER, Median
+from outrider.base.pci_addresses import normal_pci
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
-from outrider.fleet_change import FleetChange
 from outrider.incidents import StopKind
-from outrider.job_keys import job_key, name_of
-from outrider.pci_addresses import normal_pci
+from outrider.model.fleet import Fleet, Job, Node
+from outrider.model.fleet_change import FleetChange
+from outrider.model.job_keys import job_key, name_of
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import (
     NUMBER,
@@ -608,7 +608,7 @@ class ClusterState:
         self.shared_nodes: frozenset[str] = frozenset()
         #: Node -> when a job was last heard to have moved off it.
         self.left_t: dict[str, float] = {}
-        #: By key; see `outrider.job_keys`.
+        #: By key; see `outrider.model.job_keys`.
         self.jobs: dict[str, JobState] = {}
         #: Node, or name -> the keys of its jobs, the one that started last at the end.
         self.node_jobs: dict[str, tuple[str, ...]] = {}

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Hashable, Mapping
 from typing import Final
 
-from outrider.fleet import Fleet
+from outrider.model.fleet import Fleet
 
 #: A node with more than this part of a full table loses its own entries first.
 LARGE_SHARE: Final = 1 / 16

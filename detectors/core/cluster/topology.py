@@ -7,8 +7,8 @@ eight ports each, the graph takes some hundred MiB for some seconds, and the arr
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from outrider.fleet import Fleet
-from outrider.topology.graph import shared_parts, site_graph
+from outrider.model.fleet import Fleet
+from outrider.model.topology_graph import shared_parts, site_graph
 
 if TYPE_CHECKING:
     import numpy as np

@@ -27,8 +27,8 @@ from detectors.core.leader.orders.pages import Mute, muted_by
 from detectors.core.leader.reconciler import Reconciler
 from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet
 from outrider.incidents import ActionResult, Decision, Incident, OperatorEvent, Vote, WitnessView
+from outrider.model.fleet import Fleet
 from outrider.signals import (
     CommandPayload,
     JobPayload,

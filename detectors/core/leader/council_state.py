@@ -22,10 +22,10 @@ from outrider.incidents import (
     RepairTarget,
     Replace,
 )
-from outrider.node_conditions import NodeCondition
-from outrider.recovery.failure_record import FailureRecord
-from outrider.recovery.restart_budget import FailureCount
-from outrider.refusals import ActionRefusal, RefusalKind
+from outrider.model.node_conditions import NodeCondition
+from outrider.model.recovery.failure_record import FailureRecord
+from outrider.model.recovery.restart_budget import FailureCount
+from outrider.model.refusals import ActionRefusal, RefusalKind
 from outrider.signals import CheckOccasion
 
 #: `stored_state` reads the earlier versions.

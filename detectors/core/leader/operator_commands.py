@@ -15,8 +15,8 @@ from outrider.incidents import (
     nodes_to_remove,
     not_released,
 )
-from outrider.recovery.restart_budget import FailureCount
-from outrider.refusals import RefusalKind
+from outrider.model.recovery.restart_budget import FailureCount
+from outrider.model.refusals import RefusalKind
 from outrider.signals import Subject
 
 

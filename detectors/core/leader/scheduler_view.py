@@ -10,7 +10,7 @@ from typing import Final, Literal, Protocol
 import msgspec
 
 from detectors.core.cluster.state import JobState
-from outrider.job_keys import from_short_form, id_of, job_id_of, job_key, name_of
+from outrider.model.job_keys import from_short_form, id_of, job_id_of, job_key, name_of
 
 #: `partial`: some of its pods run, and hold their GPUs while the others wait. `cancelled`: by a
 #: person, a time limit or a deletion. `gone`: the scheduler has forgotten it, or cannot start it

@@ -20,7 +20,7 @@ from detectors.core.leader.council_state import (
     NewestRestart,
     OrderedAction,
 )
-from outrider.formats import check_format
+from outrider.base.json_types import JsonObject
 from outrider.incidents import (
     CONFIRMED,
     WITHOUT_EFFECT,
@@ -28,11 +28,11 @@ from outrider.incidents import (
     Replace,
     State,
 )
-from outrider.job_keys import by_key, job_key
-from outrider.protocol.wire import JsonObject
-from outrider.recovery.failure_record import FailureRecord
-from outrider.recovery.restart_budget import FailureCount
-from outrider.refusals import NEEDS_APPROVAL, ActionRefusal, RefusalKind, parse_refusal
+from outrider.model.formats import check_format
+from outrider.model.job_keys import by_key, job_key
+from outrider.model.recovery.failure_record import FailureRecord
+from outrider.model.recovery.restart_budget import FailureCount
+from outrider.model.refusals import NEEDS_APPROVAL, ActionRefusal, RefusalKind, parse_refusal
 
 
 class _Header(msgspec.Struct):

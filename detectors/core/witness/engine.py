@@ -23,8 +23,8 @@ from detectors.core.witness.rule_list import RuleList
 from detectors.core.witness.rulebook import add_rules
 from outrider.catalogue.codes import CodeBook
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet
 from outrider.incidents import Decision
+from outrider.model.fleet import Fleet
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.protocol.wire import Heartbeat

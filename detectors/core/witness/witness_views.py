@@ -13,7 +13,7 @@ from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from detectors.core.rules.jobs.exits import ExitRule
 from detectors.core.rules.jobs.hang import HangRule
 from outrider.incidents import Decision, JobStop, StopKind, Vote, WitnessView
-from outrider.job_keys import from_short_form
+from outrider.model.job_keys import from_short_form
 
 #: Interval of `WitnessView`s: well below `vote_seconds`, and short compared with a probe.
 VIEW_SECONDS = 1.0

@@ -11,12 +11,12 @@ from detectors.inspect.dump.stacks import analyze_stacks
 from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import EvidenceLine, Finding, finding
 from detectors.inspect.input.sources import Source
-from outrider.errors import InputError
+from outrider.base.errors import InputError
+from outrider.base.system.nesting import load_json
 from outrider.parsers.dumps.flight import DUMP_BYTES_MAX, make_dump, read_json, read_pickle
 from outrider.parsers.dumps.stacks import StackDump, parse_stacks
 from outrider.parsers.tools.ras import RasPoll, RasRank, is_ras, parse_ras
 from outrider.signals import Subject
-from outrider.system.nesting import load_json
 
 #: A rank in a path, the surest form first. The recorder writes `<prefix><rank>`; collectors add
 #: endings.

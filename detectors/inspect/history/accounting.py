@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
-from outrider.errors import InputError
-from outrider.parsers.text.hostlist import expand
+from outrider.base.errors import InputError
+from outrider.base.hostlist import expand
+from outrider.base.time_spans import is_day_first, read_date
 from outrider.parsers.text.tables import read_table
-from outrider.time_spans import is_day_first, read_date
 
 #: The name comes last: it may contain the delimiter.
 FIELDS: Final = "JobID,User,State,Start,End,NodeList,AllocTRES,JobName"

@@ -22,16 +22,16 @@ from detectors.inspect.history.output import json_lines, print_text
 from detectors.inspect.history.records import History
 from detectors.inspect.input.sources import Source
 from detectors.prometheus.client import Store
+from outrider.base.command_line.terminal import progress_bar
+from outrider.base.errors import InputError
+from outrider.base.time_spans import moment
+from outrider.base.user_text import read_text
 from outrider.catalogue import RESPONSES
 from outrider.catalogue.codes import CodeBook
-from outrider.cli.terminal import progress_bar
 from outrider.config.fleet import FleetSection
 from outrider.config.prometheus import PrometheusSection
 from outrider.config.site import read_config
-from outrider.errors import InputError
-from outrider.fleet import Node
-from outrider.time_spans import moment
-from outrider.user_text import read_text
+from outrider.model.fleet import Node
 
 #: A million jobs take about this much.
 SACCT_BYTES_MAX: Final = 256 << 20

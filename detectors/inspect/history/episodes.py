@@ -22,8 +22,8 @@ from detectors.replay.runner import Replay
 from outrider.catalogue import RESPONSES, Culprit, Repair, Response
 from outrider.catalogue.codes import CodeBook
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Action, IncidentChange
+from outrider.model.fleet import Fleet, Job, Node
 
 #: An episode ends so long after its last evidence, and so long after its first incident.
 QUIET_SECONDS: Final = SAME_GPU_SECONDS

@@ -23,10 +23,10 @@ from detectors.prometheus.name_conflicts import LOOKBACK_SECONDS, name_conflict
 from detectors.prometheus.node_names import NodeNames
 from detectors.prometheus.node_signals import NodeSignals
 from detectors.prometheus.survey import PROBE_SECONDS, probe_times
+from outrider.base.errors import InputError
+from outrider.base.plurals import counted
 from outrider.catalogue.codes import CodeBook
-from outrider.cli.plurals import counted
-from outrider.errors import InputError
-from outrider.fleet import Node
+from outrider.model.fleet import Node
 from outrider.protocol.wire import UNREADABLE
 
 #: A longer step of a query leaves out the scrapes of any usual interval, seconds.

@@ -34,12 +34,12 @@ from detectors.prometheus.screening_queries import (
     without_gauges,
 )
 from detectors.prometheus.survey import NO_KNOWN_SERIES, Survey, survey
+from outrider.base.errors import InputError
+from outrider.base.plurals import counted
+from outrider.base.units import date_text
 from outrider.catalogue.codes import CodeBook
-from outrider.cli.plurals import counted
-from outrider.coverage import host_list
-from outrider.errors import InputError
-from outrider.fleet import Node
-from outrider.units import date_text
+from outrider.model.coverage import host_list
+from outrider.model.fleet import Node
 
 #: One query for samples covers so many minutes at most.
 SAMPLES_MINUTES_MAX: Final = 200

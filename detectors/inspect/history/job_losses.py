@@ -7,8 +7,8 @@ from typing import Final
 
 from detectors.inspect.history.accounting import JobRun
 from detectors.inspect.history.records import History, HistoryGap, PastIncident
+from outrider.base.host_names import HostNames
 from outrider.catalogue import RESPONSES
-from outrider.host_names import HostNames
 
 #: A job that ends badly so soon after a fault was stopped by it: time-outs of collectives take up
 #: to half an hour, and a person who cancels a hanging job takes longer.

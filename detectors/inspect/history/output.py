@@ -13,13 +13,13 @@ from detectors.inspect.history.accounting import JobRun
 from detectors.inspect.history.job_losses import ASSUMPTIONS, Hit, JobLosses
 from detectors.inspect.history.records import History, HistoryGap, PastIncident
 from detectors.prometheus.exporter_gaps import KINDS_OF, NO_SERIES, unseen_faults
+from outrider.base.json_types import JsonObject
+from outrider.base.plurals import counted
+from outrider.base.units import date_text
 from outrider.catalogue.codes import CodeBook, read_code
-from outrider.cli.plurals import counted
-from outrider.coverage import host_list
-from outrider.node_conditions import REPAIRS
-from outrider.protocol.wire import JsonObject
+from outrider.model.coverage import host_list
+from outrider.model.node_conditions import REPAIRS
 from outrider.signals import Signal
-from outrider.units import date_text
 
 #: Items of a list that the text shows without `--all`.
 SHOWN: Final = 3

@@ -9,7 +9,7 @@ from typing import Final
 
 from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.client import Store, StoreError
-from outrider.units import date_text
+from outrider.base.units import date_text
 
 #: A query that took less is followed by one twice as long, so that none keeps the store busy for
 #: much longer. Shorter ones cost more in all: each looks up all series, and decodes the chunks at

@@ -13,10 +13,10 @@ from detectors.prometheus.exporter_gaps import (
     exporter_gaps,
 )
 from detectors.prometheus.node_signals import NodeSignals
-from outrider import coverage as watched
+from outrider.base.units import date_text
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
+from outrider.model import coverage as watched
 from outrider.signals import Subject
-from outrider.units import date_text
 
 #: A shorter time without series is a boot or a restart: it is listed, but is no blind spot.
 BLIND_SECONDS: Final = 3600.0

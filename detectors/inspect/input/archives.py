@@ -9,7 +9,7 @@ from typing import IO, Final, NamedTuple, Self, cast
 
 from detectors.inspect.input.sources import CHUNK_BYTES, UNPACK_ERRORS, Source
 from detectors.inspect.input.spool import Extent, InputSpool
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 #: Unpacked size of all archives of one call; they take that much temporary space.
 UNPACKED_BYTES_MAX: Final = 2 << 30

@@ -12,8 +12,8 @@ from detectors.inspect.context import Context
 from detectors.inspect.input.result_lines import ends_with_results, has_series
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import has_failure
+from outrider.base.errors import InputError
 from outrider.catalogue.message_book import MESSAGES
-from outrider.errors import InputError
 from outrider.parsers.kernel.kernel_log import BUG_REPORT, KernelLog, relevant_lines
 from outrider.parsers.kernel.service_messages import read_host_report
 from outrider.parsers.text.kernel_log_prefix import (

@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from detectors.inspect.input.sources import Source
-from outrider.host_names import HostNames
+from outrider.base.host_names import HostNames
 from outrider.parsers.text.kernel_log_prefix import begins_as_kernel_message, is_kernel_log
 
 #: A shell's prompt with its command, what `head` and `tail` print above each file, or a title

@@ -20,7 +20,7 @@ from detectors.inspect.input.kinds import (
 from detectors.inspect.input.sources import HEAD_BYTES, TAIL_BYTES, Source
 from detectors.inspect.input.spool import Extent, InputSpool
 from detectors.inspect.input.unknown_lines import has_failure
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 #: Of so many files, less of each beginning is kept, which decides about its kind: 320 MiB in all.
 MANY_FILES: Final = 1000

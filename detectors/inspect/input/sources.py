@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
 from detectors.inspect.input.spool import Extent
-from outrider.errors import InputError
+from outrider.base.errors import InputError
+from outrider.base.unknown_keys import Note, quiet
+from outrider.base.user_text import log_encoding
 from outrider.parsers.text.leak_reports import is_leak_report
 from outrider.parsers.text.prefixes import last_message
 from outrider.parsers.text.wrappers import Unwrapper, visible
-from outrider.unknown_keys import Note, quiet
-from outrider.user_text import log_encoding
 
 _CHUNK_BYTES: Final = 1 << 16
 _ZSTD: Final = b"\x28\xb5\x2f\xfd"

@@ -12,10 +12,10 @@ from detectors.inspect.findings import (
     FindingData,
     finding,
 )
+from outrider.base.shell_commands import outrider_command
 from outrider.catalogue import RESPONSES
 from outrider.parsers.training.scanner import parse_line
 from outrider.parsers.training.tracebacks import HEADER
-from outrider.shell_commands import outrider_command
 from outrider.signals import Subject
 
 _NCCL_WARN_PREFIX: Final = "NCCL WARN "

@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Final
 
 from detectors.inspect.findings import EvidenceLine, Finding
-from outrider.unknown_keys import Note, quiet
+from outrider.base.unknown_keys import Note, quiet
 
 #: Put before a kernel message that was inside another line, to read as `dmesg -xt` prints it.
 AS_KERNEL: Final = "kern  :warn  : "

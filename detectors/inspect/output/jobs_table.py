@@ -6,8 +6,8 @@ from typing import Final
 
 from detectors.inspect.answer import JobOutcome, RunOutcome, is_unhealthy
 from detectors.inspect.findings import strongest_first
+from outrider.base.host_names import HostNames
 from outrider.catalogue.faults import response_name
-from outrider.host_names import HostNames
 
 _NODES_SHOWN: Final = 10
 

@@ -17,7 +17,7 @@ def track_opening[File](files: list[File]) -> Iterator[File]:
     if len(files) < PROGRESS_FILES_MIN or not sys.stderr.isatty():
         yield from files
         return
-    from outrider.cli.terminal import progress_bar
+    from outrider.base.command_line.terminal import progress_bar
 
     with progress_bar() as bar:
         yield from bar.track(files, description="opening")
@@ -33,7 +33,7 @@ def reading_progress(sources: Sequence[Source]) -> Iterator[Progress]:
         return
     from rich.progress import BarColumn, DownloadColumn, TimeRemainingColumn, TransferSpeedColumn
 
-    from outrider.cli.terminal import progress_bar
+    from outrider.base.command_line.terminal import progress_bar
 
     columns = (BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
     with progress_bar(*columns) as bar:

@@ -9,13 +9,13 @@ from detectors.inspect.answer import Answer, JobOutcome, RunOutcome
 from detectors.inspect.findings import Finding
 from detectors.inspect.kernel.program_xids import is_open_gpu_error
 from detectors.inspect.output.jobs_table import jobs_table, outcome_of
+from outrider.base.plurals import counted
+from outrider.base.shell_commands import fill_in, outrider_command
+from outrider.base.user_text import on_one_line
 from outrider.catalogue import FAULTS
 from outrider.catalogue.faults import response_name
-from outrider.cli.plurals import counted
-from outrider.node_conditions import REPAIRS
-from outrider.shell_commands import fill_in, outrider_command
+from outrider.model.node_conditions import REPAIRS
 from outrider.signals import Subject
-from outrider.user_text import on_one_line
 
 _COLOURS: Final = {"restart": "red", "drain": "red", "page": "yellow", "watch": "cyan"}
 #: Lines of evidence and next steps that are printed; the JSON output has all lines that are kept.

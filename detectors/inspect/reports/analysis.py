@@ -10,9 +10,9 @@ from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import EvidenceLine, Finding, message_finding, soften
 from detectors.inspect.input.sources import HEAD_BYTES, Source
 from detectors.inspect.reports.machines import ToolReport, by_files, by_prompts, reports_of
+from outrider.base.errors import InputError
 from outrider.catalogue import RESPONSES
 from outrider.catalogue.message_book import KnownMessage
-from outrider.errors import InputError
 from outrider.parsers.text.kernel_log_prefix import begins_as_kernel_message, is_kernel_log
 from outrider.parsers.text.parallel_shell import HostLine, outputs_by_host, text_of
 from outrider.parsers.tools.report_fields import (

@@ -12,9 +12,9 @@ import msgspec
 
 from detectors.inspect.context import make_context
 from detectors.inspect.signal_replay import Recording
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
+from outrider.base.system.site_commands import run_command
 from outrider.signals import Signal
-from outrider.system.site_commands import run_command
 
 #: Time between two readings of the collectors, seconds.
 READ_SECONDS: Final = 5.0

@@ -17,11 +17,11 @@ from detectors.inspect.findings import EvidenceLine
 from detectors.inspect.input.machine_labels import NO_NAMES, Spellings, file_names, listed
 from detectors.inspect.input.sources import Source
 from detectors.prometheus.network_devices import PROPERTIES
-from outrider.errors import InputError
+from outrider.base.errors import InputError
+from outrider.base.pci_addresses import normal_pci
 from outrider.parsers.scrapes import dcgm, ports
 from outrider.parsers.scrapes.exposition import BadSampleError, ExpositionReader, Sample
 from outrider.parsers.text.parallel_shell import host_lines
-from outrider.pci_addresses import normal_pci
 
 #: Points kept of one series: a day of scrapes each half minute.
 _POINTS_MAX: Final = 3000

@@ -20,9 +20,9 @@ from detectors.inspect.findings import EvidenceLine
 from detectors.inspect.scrapes.series_table import Device, DeviceSeries, SeriesTable
 from detectors.prometheus.channels import MeasureChannel, gpu_channel, host_channel, port_channel
 from detectors.prometheus.node_signals import NodeSignals, is_up
-from outrider.fleet import Node
+from outrider.base.pci_addresses import normal_pci
+from outrider.model.fleet import Node
 from outrider.parsers.scrapes.dcgm import canonical_name
-from outrider.pci_addresses import normal_pci
 from outrider.signals import Signal, SignalData
 
 SignalLine = tuple[Signal, EvidenceLine]

@@ -11,7 +11,7 @@ from detectors.inspect.findings import Finding
 from detectors.inspect.input.sources import Source
 from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.step_metrics import LogStepMetrics
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.parsers.text.rules import Record, StepLine
 from outrider.parsers.training.loss_history import (
     HISTORY_BYTES_MAX,

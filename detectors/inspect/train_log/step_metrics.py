@@ -36,8 +36,8 @@ from detectors.inspect.train_log.loss_regressions import (
 from detectors.inspect.train_log.step_times import StampedStepTimes
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Response
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet, Job
 from outrider.incidents import Verdict, Vote
+from outrider.model.fleet import Fleet, Job
 from outrider.parsers.text.rules import Record
 from outrider.signals import MetricValue, Signal, SnapshotPayload, StepPayload
 

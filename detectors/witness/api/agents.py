@@ -15,6 +15,8 @@ from detectors.witness.intake.job_descriptions import BatchDecoder
 from detectors.witness.intake.node_rights import NodeRights
 from detectors.witness.intake.routine_queue import RoutineQueue, may_wait
 from detectors.witness.order_board import OrderBoard
+from outrider.base.system.clock import Clock
+from outrider.base.token_bucket import TokenBucket
 from outrider.protocol import restart_summaries, step_summaries
 from outrider.protocol.credentials import NAME_MAX
 from outrider.protocol.wire import (
@@ -28,8 +30,6 @@ from outrider.protocol.wire import (
     signal_number,
 )
 from outrider.signals import NUMBER, Signal
-from outrider.system.clock import Clock
-from outrider.token_bucket import TokenBucket
 
 #: Longest long poll, seconds: below the idle limits of common proxies.
 WAIT_MAX = 60.0

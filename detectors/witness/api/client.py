@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from outrider.cli.options import NO_SETTINGS
+from outrider.base.command_line.options import NO_SETTINGS
+from outrider.base.errors import InputError, OutriderError
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config
 from outrider.config.witness import Member, WitnessSection
-from outrider.errors import InputError, OutriderError
 from outrider.protocol.wire import UNREADABLE
 from outrider.witness_client import WitnessConnection
 

@@ -13,9 +13,9 @@ from typing import Final
 from aiohttp import web
 
 from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer
-from outrider.errors import InputError
+from outrider.base.errors import InputError
+from outrider.base.system import pod_api
 from outrider.protocol.credentials import NodeKeys
-from outrider.system import pod_api
 
 #: The agents' token is made for this audience, so it is worth nothing at the Kubernetes API.
 AUDIENCE: Final = "outrider"

@@ -19,9 +19,9 @@ from detectors.ledger.views import CouncilView, read_leader_state, read_view
 from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer
 from detectors.witness.webhook_bodies import TYPES
 from detectors.witness.webhook_signatures import read_secrets, verify
+from outrider.base.errors import InputError
 from outrider.config.targets import Target
-from outrider.errors import InputError
-from outrider.job_keys import job_key
+from outrider.model.job_keys import job_key
 from outrider.protocol.wire import UNREADABLE
 
 PATH: Final = "/v1/job-state"

@@ -54,15 +54,15 @@ from detectors.witness.operator_input import (
     put_command,
 )
 from detectors.witness.status.metrics import Metrics
+from outrider.base.json_types import JsonObject
+from outrider.base.shell_commands import outrider_command
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet
 from outrider.incidents import OPEN, State
-from outrider.job_keys import may_be_same, name_of
-from outrider.maintenance import silence_key
-from outrider.protocol.wire import JsonObject
-from outrider.refusals import RefusalKind
-from outrider.shell_commands import outrider_command
+from outrider.incidents.maintenance import silence_key
+from outrider.model.fleet import Fleet
+from outrider.model.job_keys import may_be_same, name_of
+from outrider.model.refusals import RefusalKind
 
 #: Longest maintenance window, seconds: a forgotten one ends after a day.
 MAINTENANCE_SECONDS_MAX = 86_400.0

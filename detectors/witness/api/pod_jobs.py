@@ -12,11 +12,11 @@ import msgspec
 from aiohttp import web
 
 from detectors.witness.api.server import HttpRoutes, Refusal, Role
+from outrider.base.errors import InputError
+from outrider.base.system import pod_api
+from outrider.base.system.kubernetes import Listing
 from outrider.config.targets import KubernetesTarget
-from outrider.errors import InputError
 from outrider.protocol.pod_jobs import PATH, PODS_MAX, PodJob
-from outrider.system import pod_api
-from outrider.system.kubernetes import Listing
 
 #: Least time between two lists of a node's pods, seconds.
 LIST_SECONDS: Final = 2.0

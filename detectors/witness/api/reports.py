@@ -18,7 +18,7 @@ from detectors.witness.history.leader_history import GOODPUT_PATH, INTERVALS_PAT
 from detectors.witness.history.report import Period, SiteReport, node_report, site_report
 from outrider.config.security import SecuritySection
 from outrider.config.site import SiteSection
-from outrider.job_keys import name_of
+from outrider.model.job_keys import name_of
 
 #: Incidents and releases that a report reads, newest first.
 ROWS_MAX: Final = 50_000

@@ -37,16 +37,17 @@ from detectors.witness.history.leader_history import LeaderHistory
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.status.fleet_coverage import FleetCoverage
 from detectors.witness.status.recent_state import RecentState
-from outrider.config.security import SecuritySection, Team, read_secrets
-from outrider.config.site import Config
-from outrider.errors import OutriderError
-from outrider.fleet import Fleet
-from outrider.protocol.credentials import EVERY_NODE, NodeCredential, NodeKeys
-from outrider.protocol.wire import UNREADABLE, JsonObject
-from outrider.system.gzip_responses import accepts_gzip, to_gzip
-from outrider.system.nesting import (
+from outrider.base.errors import OutriderError
+from outrider.base.json_types import JsonObject
+from outrider.base.system.gzip_responses import accepts_gzip, to_gzip
+from outrider.base.system.nesting import (
     decode_within_limit,
 )
+from outrider.config.security import SecuritySection, Team, read_secrets
+from outrider.config.site import Config
+from outrider.model.fleet import Fleet
+from outrider.protocol.credentials import EVERY_NODE, NodeCredential, NodeKeys
+from outrider.protocol.wire import UNREADABLE
 
 log = structlog.get_logger()
 

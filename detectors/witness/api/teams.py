@@ -11,11 +11,11 @@ import structlog
 from msgspec import UNSET
 
 from detectors.ledger.views import IncidentView, SiteStatus, TrainingTotals, read_view
+from outrider.base.errors import InputError
+from outrider.base.system import pod_api
 from outrider.config.security import Team
 from outrider.config.targets import KubernetesTarget
-from outrider.errors import InputError
-from outrider.job_keys import name_of
-from outrider.system import pod_api
+from outrider.model.job_keys import name_of
 
 log = structlog.get_logger()
 

@@ -6,8 +6,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from outrider.cli.plurals import counted
-from outrider.coverage import GAPS_MAX, Coverage, SharedGap
+from outrider.base.plurals import counted
+from outrider.model.coverage import GAPS_MAX, Coverage, SharedGap
 
 #: Nothing is known of the time between two samples that lie further apart, seconds.
 SAMPLE_GAP_SECONDS: Final = 90.0

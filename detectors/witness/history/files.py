@@ -17,9 +17,9 @@ import msgspec
 from detectors.witness.history.coverage_log import CoverageSpan
 from detectors.witness.history.job_time import Account, UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
-from outrider.formats import check_format
+from outrider.base.system.atomic_files import replace_file
+from outrider.model.formats import check_format
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.atomic_files import replace_file
 
 FORMAT: Final = 3
 

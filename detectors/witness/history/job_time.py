@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from outrider.job_keys import id_of, job_key, name_of
+from outrider.model.job_keys import id_of, job_key, name_of
 
 #: `start`: before the first step; `restart`: between two attempts; `redo`: steps that are repeated;
 #: `pause`: no steps within an attempt; `unknown`: the job has never reported a step.

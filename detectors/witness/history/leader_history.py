@@ -16,13 +16,13 @@ from detectors.ledger.views import CouncilView, JobStatus
 from detectors.witness.async_client import ask_witness
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.recorder import HistoryRecorder
+from outrider.base.errors import OutriderError
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config
 from outrider.config.witness import Member, WitnessSection
-from outrider.errors import OutriderError
-from outrider.job_keys import by_key
+from outrider.model.job_keys import by_key
+from outrider.model.site_health import SiteHealth
 from outrider.protocol.wire import UNREADABLE
-from outrider.site_health import SiteHealth
 
 GOODPUT_PATH: Final = "/v1/history/goodput"
 INTERVALS_PATH: Final = "/v1/history/spells"

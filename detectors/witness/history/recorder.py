@@ -17,10 +17,10 @@ from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import JobNow, JobTime, UsageInterval
 from detectors.witness.history.node_log import NodeLog, NodeLogEntry
 from detectors.witness.status.recent_state import JobHistory, RecentState, StepPoint
-from outrider.fleet import Fleet
-from outrider.job_keys import name_of
+from outrider.base.system.clock import Clock
+from outrider.model.fleet import Fleet
+from outrider.model.job_keys import name_of
 from outrider.signals import Signal
-from outrider.system.clock import Clock
 
 ADVANCE_SECONDS: Final = 1.0
 WRITE_SECONDS: Final = 10.0

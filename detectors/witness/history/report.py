@@ -15,9 +15,10 @@ from detectors.witness.history.coverage_log import PeriodCoverage
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.status.alert_states import NOTIFY
-from outrider.coverage import Coverage
-from outrider.incidents import CONFIRMED, MACHINE_CULPRITS
-from outrider.job_keys import id_of, name_of
+from outrider.catalogue.faults import MACHINE_CULPRITS
+from outrider.incidents import CONFIRMED
+from outrider.model.coverage import Coverage
+from outrider.model.job_keys import id_of, name_of
 
 #: How long before the last step an incident may have been opened that stopped the job, seconds.
 EARLY_SECONDS: Final = 2.0

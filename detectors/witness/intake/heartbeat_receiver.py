@@ -5,7 +5,8 @@ import socket
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
+from outrider.base.system.clock import Clock, next_multiple
 from outrider.protocol.credentials import NodeKeys
 from outrider.protocol.wire import (
     HEARTBEAT_BYTES_MAX,
@@ -16,7 +17,6 @@ from outrider.protocol.wire import (
     trial_id,
     unpack_heartbeat,
 )
-from outrider.system.clock import Clock, next_multiple
 
 #: Datagrams read before the event loop continues with other work (about 2 ms).
 DATAGRAMS_PER_ITERATION = 256

@@ -11,10 +11,10 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from outrider.signals import Signal, SignalData, decode_batch
-from outrider.system.nesting import (
+from outrider.base.system.nesting import (
     check_depth,
 )
+from outrider.signals import Signal, SignalData, decode_batch
 
 #: Ranks of one job; a larger world size is a broken environment.
 WORLD_MAX: Final = 200_000

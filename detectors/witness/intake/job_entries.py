@@ -7,7 +7,7 @@ overwritten is written again.
 
 from collections.abc import Container
 
-from outrider.job_keys import name_of
+from outrider.model.job_keys import name_of
 
 
 class JobEntries:

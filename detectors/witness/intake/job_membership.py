@@ -15,7 +15,7 @@ import msgspec
 from detectors.core.cluster.state import RANK_SOURCES
 from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.witness.intake.job_descriptions import MEMBERS_MAX, WORLD_MAX, Slots
-from outrider.fleet import Job
+from outrider.model.fleet import Job
 from outrider.signals import JobPayload, Signal, reported_key, validate
 
 #: Jobs remembered, or the `capacity` of a large fleet. The one reported least recently goes first.

@@ -27,7 +27,7 @@ from msgspec import structs
 from detectors.witness.intake.job_descriptions import Slots
 from detectors.witness.intake.job_membership import typed_job
 from detectors.witness.intake.job_reports import JobReport, JobReports, StartReports
-from outrider.fleet import Job
+from outrider.model.fleet import Job
 from outrider.signals import Signal, reported_key
 
 #: Kinds that witnesses and operators produce, never agents.

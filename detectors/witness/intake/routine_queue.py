@@ -15,10 +15,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from outrider.job_keys import job_key
+from outrider.base.token_bucket import TokenBucket
+from outrider.model.job_keys import job_key
 from outrider.protocol.step_summaries import STEPS, is_routine, topics
 from outrider.signals import NUMBER, Signal
-from outrider.token_bucket import TokenBucket
 
 #: Part of the time that routine signals may take, and the longest time at once, seconds.
 TIME_SHARE: Final = 0.5

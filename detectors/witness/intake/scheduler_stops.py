@@ -8,7 +8,7 @@ from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.core.rules.jobs.hang import SUSPENSION_SECONDS
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control
 from detectors.ledger.views import read_view
-from outrider.job_keys import from_short_form, name_of
+from outrider.model.job_keys import from_short_form, name_of
 from outrider.signals import Signal, SignalData
 
 #: A webhook receiver cannot be asked again, so its report is repeated at this interval, seconds.

@@ -48,9 +48,8 @@ from detectors.witness.local_state.journal import Journal
 from detectors.witness.operator_input import CouncilCommand, InForce, read_commands
 from detectors.witness.status.alert_states import without_overdue_restarts
 from detectors.witness.status.metrics import DecisionCounts
+from outrider.base.system.clock import Clock
 from outrider.config.policy import Policy
-from outrider.fleet import Fleet
-from outrider.formats import LaterFormatError
 from outrider.incidents import (
     Action,
     ActionResult,
@@ -61,9 +60,10 @@ from outrider.incidents import (
     Vote,
     WitnessView,
 )
-from outrider.job_keys import name_of
+from outrider.model.fleet import Fleet
+from outrider.model.formats import LaterFormatError
+from outrider.model.job_keys import name_of
 from outrider.signals import Signal, is_writing, reported_key
-from outrider.system.clock import Clock
 
 log = structlog.get_logger()
 

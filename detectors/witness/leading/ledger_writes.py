@@ -32,7 +32,6 @@ from detectors.ledger.views import IncidentView, read_view
 from detectors.witness import webhook_bodies
 from detectors.witness.operator_input import MOVED, MOVED_SECONDS, RELEASED, RELEASED_SECONDS
 from detectors.witness.status.alert_states import is_next_diagnosis, is_notable, next_alerts
-from outrider.fleet import Job
 from outrider.incidents import (
     CONFIRMED,
     OPEN,
@@ -51,10 +50,11 @@ from outrider.incidents import (
     shifted,
     short_hash,
 )
-from outrider.job_keys import by_key, by_name, name_of
-from outrider.node_conditions import NodeChange
-from outrider.outage_text import SUBMIT_AGAIN, full_text
-from outrider.restart_phases import RestartPhases
+from outrider.incidents.outage_text import SUBMIT_AGAIN, full_text
+from outrider.model.fleet import Job
+from outrider.model.job_keys import by_key, by_name, name_of
+from outrider.model.node_conditions import NodeChange
+from outrider.model.restart_phases import RestartPhases
 
 
 class LedgerWrites:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from detectors.ledger.incident_record import IncidentRecord, attempts_since_restart
-from outrider.restart_phases import RestartPhases
+from outrider.model.restart_phases import RestartPhases
 from outrider.signals import RestartPhasesPayload, Signal, validate
 
 

@@ -20,7 +20,7 @@ from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.policy import Policy
 from outrider.incidents import Replace
-from outrider.job_keys import job_key, name_of
+from outrider.model.job_keys import job_key, name_of
 from outrider.signals import NUMBER, Signal, needs_disk
 
 #: Snapshots whose last sign of progress is remembered.

@@ -20,12 +20,12 @@ import structlog
 from msgspec.structs import replace
 
 from detectors.core.rules.suspicions import RENEW_PART
+from outrider.base.system.atomic_files import replace_file
+from outrider.base.system.clock import Clock
 from outrider.incidents import Verdict, Vote
 from outrider.protocol.restart_summaries import expand
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, reported_key
-from outrider.system.atomic_files import replace_file
-from outrider.system.clock import Clock
 
 log = structlog.get_logger()
 

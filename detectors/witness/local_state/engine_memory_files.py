@@ -12,9 +12,9 @@ import msgspec
 import structlog
 
 from detectors.core.cluster.engine_memory import EngineMemory
+from outrider.base.system.atomic_files import replace_file
+from outrider.base.system.clock import Clock
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.atomic_files import replace_file
-from outrider.system.clock import Clock
 
 log = structlog.get_logger()
 

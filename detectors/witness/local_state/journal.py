@@ -27,9 +27,9 @@ from detectors.witness.local_state.journal_files import (
 )
 from detectors.witness.local_state.journal_files import merge as merge  # noqa: PLC0414 - its earlier module
 from detectors.witness.local_state.journal_lines import FORMAT, LinePacker, fleet_line
-from outrider.fleet import Fleet
-from outrider.fleet_change import FLEET_CHANGE, FleetChange
 from outrider.incidents import Action
+from outrider.model.fleet import Fleet
+from outrider.model.fleet_change import FLEET_CHANGE, FleetChange
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import Signal
 

@@ -25,10 +25,10 @@ from detectors.witness.local_state.journal_lines import (
     read_lines,
     trace_lines,
 )
-from outrider.errors import InputError
-from outrider.fleet import Fleet
-from outrider.fleet_change import FleetChange
-from outrider.formats import check_format
+from outrider.base.errors import InputError
+from outrider.model.fleet import Fleet
+from outrider.model.fleet_change import FleetChange
+from outrider.model.formats import check_format
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, encode_json
 

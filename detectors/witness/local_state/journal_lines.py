@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from outrider.fleet_change import FLEET_CHANGE, FleetChange
+from outrider.model.fleet_change import FLEET_CHANGE, FleetChange
 from outrider.protocol import restart_summaries, step_summaries
 from outrider.protocol.heartbeat_signals import as_signal
 from outrider.protocol.wire import UNREADABLE, Heartbeat

@@ -26,10 +26,10 @@ from detectors.witness.local_state.journal_files import (
 )
 from detectors.witness.local_state.journal_lines import beats_line, read_lines
 from detectors.witness.status.recent_state import READINGS
+from outrider.base.errors import InputError
+from outrider.base.system.atomic_files import replacing
 from outrider.config.witness import WitnessSection
-from outrider.errors import InputError
 from outrider.protocol.step_summaries import STEPS
-from outrider.system.atomic_files import replacing
 
 log = structlog.get_logger()
 

@@ -15,8 +15,8 @@ import structlog
 
 from detectors.ledger.protocol import CommandOrigin, Control, Ledger, encode_body
 from detectors.witness.operator_input import REVOKED
+from outrider.base.errors import InputError
 from outrider.config.security import replace_secret
-from outrider.errors import InputError
 from outrider.protocol.wire import UNREADABLE
 
 log = structlog.get_logger()

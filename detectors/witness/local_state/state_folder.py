@@ -4,7 +4,7 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
-from outrider.formats import check_format
+from outrider.model.formats import check_format
 
 #: Format 4 lacks since when jobs are over, and format 3 the pauses of jobs and the parts of nodes.
 #: Format 2 lists jobs by name, and format 1 also has a line for each rank's exit. All are read.

@@ -17,8 +17,8 @@ import aiohttp
 import msgspec
 
 from detectors.witness.sources.redfish import BMC_ERRORS, Collection, Link, RedfishClient
+from outrider.base.system.clock import Clock
 from outrider.signals import SensorPart
-from outrider.system.clock import Clock
 
 #: Members of one collection that are read. A GPU server lists each GPU and switch as a chassis.
 MEMBERS_MAX: Final = 64

@@ -17,12 +17,12 @@ import msgspec
 from detectors.ledger.protocol import Control, Ledger, LedgerError
 from detectors.witness.sources.bmc_parts import BmcParts, BmcReading
 from detectors.witness.sources.redfish import RedfishClient
-from outrider.cli.plurals import counted
+from outrider.base.plurals import counted
+from outrider.base.system.clock import Clock
 from outrider.config.power import PowerSection
-from outrider.coverage import Gap
-from outrider.fleet import Fleet
+from outrider.model.coverage import Gap
+from outrider.model.fleet import Fleet
 from outrider.signals import SensorPart, Signal
-from outrider.system.clock import Clock
 
 #: BMCs that one witness reads at the same time.
 PARALLEL: Final = 32

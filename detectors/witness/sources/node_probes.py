@@ -4,12 +4,12 @@ import asyncio
 import socket
 from collections.abc import Callable, Iterable
 
+from outrider.base.system.clock import Clock
 from outrider.config.agent import AgentSection
-from outrider.fleet import Fleet
+from outrider.model.fleet import Fleet
 from outrider.protocol.probes import PROBES_MAX, Answer, Prober, address_family
 from outrider.protocol.wire import STOPPING_LAG, Heartbeat
 from outrider.signals import BY_WITNESS, Signal
-from outrider.system.clock import Clock
 
 
 class _AsyncioLoop:

@@ -13,10 +13,10 @@ import msgspec
 import structlog
 
 from detectors.witness.sources.redfish import BMC_ERRORS, Collection, RedfishClient
+from outrider.base.system.clock import Clock
+from outrider.base.system.site_commands import fill, run_command, unsafe_value
 from outrider.config.power import PowerSection
 from outrider.signals import Signal
-from outrider.system.clock import Clock
-from outrider.system.site_commands import fill, run_command, unsafe_value
 
 log = structlog.get_logger()
 

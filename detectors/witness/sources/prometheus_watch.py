@@ -34,15 +34,15 @@ from detectors.prometheus.samples import SampleReader
 from detectors.prometheus.screening_queries import GpuLimits, ScreeningQuery, screens
 from detectors.prometheus.survey import Survey, learn_machines, probe_machines, probe_times, survey
 from detectors.prometheus.tracks import SampledSignal
+from outrider.base.errors import OutriderError
+from outrider.base.plurals import counted
+from outrider.base.system.clock import Clock
 from outrider.catalogue.codes import CodeBook
-from outrider.cli.plurals import counted
 from outrider.config.detection import ReadingLimits
 from outrider.config.prometheus import PrometheusSection
-from outrider.coverage import Gap, host_list
-from outrider.errors import OutriderError
-from outrider.fleet import Fleet
+from outrider.model.coverage import Gap, host_list
+from outrider.model.fleet import Fleet
 from outrider.signals import Signal
-from outrider.system.clock import Clock
 
 log = structlog.get_logger()
 

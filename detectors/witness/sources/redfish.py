@@ -8,9 +8,9 @@ from typing import Final
 import aiohttp
 import msgspec
 
+from outrider.base.system.tls import verifying_context
 from outrider.config.power import PowerSection
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.tls import verifying_context
 
 ANSWER_BYTES_MAX: Final = 1 << 20
 #: What a read raises if a BMC is absent, slow, refuses the login, or answers something else.

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from detectors.ledger.incident_record import IncidentRecord
 from outrider.catalogue.faults import FAULTS, Severity, with_symptom
-from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import CONFIRMED, OPEN, PROGRAM_FAILED, JobCondition, Lifecycle
-from outrider.job_keys import job_key
+from outrider.incidents.alerts import IncidentAlert
+from outrider.model.job_keys import job_key
 
 #: Responses of which operators are notified, also where the actions were refused.
 NOTIFY: Final = ("page", "drain", "restart")

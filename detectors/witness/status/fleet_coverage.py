@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from detectors.ledger.views import CouncilView
 from detectors.witness.status.node_states import SILENT_SECONDS
 from detectors.witness.status.recent_state import RecentState
-from outrider.coverage import (
+from outrider.base.system.clock import Clock
+from outrider.model.coverage import (
     COLLECTORS,
     KINDS,
     CollectorStatus,
@@ -19,7 +20,6 @@ from outrider.coverage import (
     summarize,
 )
 from outrider.signals import Signal
-from outrider.system.clock import Clock
 
 _ALL: Final = tuple(KINDS)
 _OUT_OF_SERVICE: Final = (

@@ -9,13 +9,13 @@ from msgspec import UNSET
 
 from detectors.ledger.views import JobStatus
 from detectors.witness.status.service_reports import DELIVERER, ServiceReport
-from outrider.cli.plurals import counted
+from outrider.base.plurals import counted
+from outrider.base.shell_commands import outrider_command
 from outrider.config.alerts import AlertsConfig
-from outrider.coverage import Coverage
-from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import Lifecycle
-from outrider.shell_commands import outrider_command
-from outrider.site_health import (
+from outrider.incidents.alerts import IncidentAlert
+from outrider.model.coverage import Coverage
+from outrider.model.site_health import (
     HEALTH_STATES,
     HealthCheck,
     HealthProblem,

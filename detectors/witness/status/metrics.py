@@ -20,9 +20,6 @@ from detectors.witness.status.node_states import STATES, NodeStates
 from detectors.witness.status.recent_state import RecentState
 from outrider import __version__
 from outrider.config.alerts import AlertsConfig
-from outrider.coverage import KINDS, Coverage
-from outrider.fleet import Fleet, leaf_of
-from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import (
     CONFIRMED,
     PROGRAM_FAILED,
@@ -30,11 +27,14 @@ from outrider.incidents import (
     Decision,
     IncidentChange,
 )
-from outrider.job_keys import job_key
-from outrider.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS, TENANT_LABELS
-from outrider.refusals import ActionRefusal
-from outrider.restart_phases import RestartPhases
-from outrider.site_health import HEALTH_STATES, HealthCheck, SiteHealth
+from outrider.incidents.alerts import IncidentAlert
+from outrider.model.coverage import KINDS, Coverage
+from outrider.model.fleet import Fleet, leaf_of
+from outrider.model.job_keys import job_key
+from outrider.model.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS, TENANT_LABELS
+from outrider.model.refusals import ActionRefusal
+from outrider.model.restart_phases import RestartPhases
+from outrider.model.site_health import HEALTH_STATES, HealthCheck, SiteHealth
 
 #: One reading: metric, label values, value.
 Reading = tuple[str, tuple[str, ...], float]

@@ -5,8 +5,8 @@ from typing import Final
 
 from detectors.ledger.incident_record import IncidentRecord
 from detectors.ledger.views import CouncilView, IncidentView
-from outrider.fleet import Fleet
-from outrider.node_conditions import IN_SERVICE, ServiceState
+from outrider.model.fleet import Fleet
+from outrider.model.node_conditions import IN_SERVICE, ServiceState
 
 Incident = IncidentView | IncidentRecord
 

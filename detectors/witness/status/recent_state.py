@@ -25,14 +25,14 @@ from detectors.witness.status.chart_data import (
     RankWork,
     finite,
 )
-from outrider.fleet import Fleet
+from outrider.base.system.clock import Clock
 from outrider.incidents import JobCondition, Lifecycle
-from outrider.job_keys import id_of, name_of
+from outrider.model.fleet import Fleet
+from outrider.model.job_keys import id_of, name_of
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import JobOwner, Signal, as_metric_value, is_writing, reported_key
-from outrider.system.clock import Clock
 
 #: Steps kept of one job: enough for a plot as wide as a screen; older ones are thinned out.
 POINTS_MAX = 2_000

@@ -10,8 +10,8 @@ import msgspec
 
 from detectors.ledger.protocol import Control, Ledger, LedgerError
 from detectors.ledger.views import read_view
+from outrider.base.errors import OutriderError
 from outrider.config.site import Config, read_config
-from outrider.errors import OutriderError
 
 #: Kind of the ledger's entries, and the key of the deliverer's. A witness's is `witness NAME`.
 SERVICE_REPORT: Final = "service_report"

@@ -29,8 +29,8 @@ from drills.chaos.models.scheduler_model import (
 )
 from drills.chaos.models.training import HEALTHY_UNTOUCHED
 from drills.chaos.story import ClusterSpec, Violation
+from outrider.base.json_types import JsonObject
 from outrider.config.targets import KubernetesTarget
-from outrider.protocol.wire import JsonObject
 
 NODES: Final = "/api/v1/nodes"
 PODS: Final = "/api/v1/pods"

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from drills.chaos.models.machines import Machine, ProcessModel, Program, TaskEnvironment
 from drills.chaos.models.training import AttemptKey, RankModel, TrainingModel
+from outrider.base.rank_environment import first_attempt_in
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.coordinator import Coordinator, Phase
 from outrider.launcher.job_plan import JobPlan
@@ -31,7 +32,6 @@ from outrider.launcher.messages import (
     ToLauncher,
 )
 from outrider.protocol.wire import Order
-from outrider.rank_environment import first_attempt_in
 from outrider.signals import Signal
 
 _USES_SDK: Final = Checkpoints(evidence=CheckpointEvidence.SNAPSHOTS)

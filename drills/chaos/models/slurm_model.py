@@ -34,8 +34,8 @@ from drills.chaos.models.scheduler_model import (
 from drills.chaos.models.training import HEALTHY_UNTOUCHED
 from drills.chaos.story import USER_IDS, ClusterSpec, Violation
 from outrider.config.targets import SlurmTarget
-from outrider.job_keys import spare_comment
 from outrider.launcher.job_plan import NO_NODE
+from outrider.model.job_keys import spare_comment
 
 #: A requeued job waits this long, unless its start time is set, seconds.
 REQUEUE_SECONDS: Final = 120.0

@@ -43,8 +43,8 @@ from drills.harness.training.campaign_site import HANG_SECONDS, NODES, SLURM_NOD
 from drills.harness.training.monitoring import find_program
 from drills.harness.training.site import HARD_LIMIT_SECONDS, WORLD
 from drills.job.options import JobOptions
-from outrider.errors import InputError
-from outrider.rank_environment import start_of_attempt
+from outrider.base.errors import InputError
+from outrider.base.rank_environment import start_of_attempt
 
 #: Steps after the last fault, so that its recovery is compared too.
 LAST_STEPS: Final = 20

@@ -13,7 +13,7 @@ from drills.harness.network import Loopback, Namespaces
 from drills.harness.training.campaign_cluster import CampaignCluster
 from drills.harness.training.campaign_site import CampaignSite
 from drills.job.options import JobOptions
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 _MODULE: Final = "testbed.pods.campaign"
 

@@ -12,7 +12,7 @@ import msgspec
 
 from drills.faults import KINDS, Group
 from drills.harness.training.records import StepRecord
-from outrider.system.atomic_files import replace_file
+from outrider.base.system.atomic_files import replace_file
 
 
 class FaultOutcome(msgspec.Struct, frozen=True, kw_only=True):

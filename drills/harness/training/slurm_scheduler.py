@@ -14,7 +14,7 @@ from drills.harness.slurm import PROGRAMS, Slurm, missing_program, write_slurm_f
 from drills.harness.training.nodes import DrillNode
 from drills.harness.training.scheduler import DrillScheduler
 from drills.harness.training.site import JOB, WORLD, Site
-from outrider.system.linux import unshare_mounts
+from outrider.base.system.linux import unshare_mounts
 
 __all__ = ["PROGRAMS", "SPARES", "SlurmDaemons", "missing_program", "write_slurm_files"]
 

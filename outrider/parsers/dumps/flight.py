@@ -27,8 +27,8 @@ from typing import Any, ClassVar, Final
 import msgspec
 from msgspec.structs import replace
 
-from outrider.errors import InputError
-from outrider.system.nesting import (
+from outrider.base.errors import InputError
+from outrider.base.system.nesting import (
     TOO_DEEP,
     TooDeepError,
     load_json,

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from outrider.errors import OutriderError
+from outrider.base.errors import OutriderError
 
 #: Cached label blocks: a node's scrape has a few hundred, a fleet's dump a hundred thousand.
 _MEMO_MAX: Final = 200_000

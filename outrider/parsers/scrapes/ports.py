@@ -4,7 +4,7 @@ The exporters are node_exporter and Outrider's agent. `raw_lane` counts errors b
 which are normal on a fast link. Sources: node_exporter's collectors `infiniband`, `ethtool`,
 `netdev`, `netclass`, `pcidevice`, `edac`, `filesystem`, `meminfo`, `vmstat`, `boottime`; Linux
 `Documentation/ABI/stable/sysfs-class-infiniband`; mlx5 ethtool counters; the `hw_counters` of
-mlx5, bnxt_re and EFA; `outrider.metrics`.
+mlx5, bnxt_re and EFA; `outrider.model.metrics`.
 """
 
 import errno
@@ -12,7 +12,7 @@ import os
 import re
 from typing import Final
 
-from outrider.hardware_states import TIMED_OUT
+from outrider.parsers.hardware_states import TIMED_OUT
 
 #: Kernel's name of a port counter -> measure. Errors of the port's own physical layer are separate
 #: from errors that the port only receives.

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final
 
-from outrider.parsers.text.prefixes import RANK_TAG, stamp
-from outrider.system.nesting import (
+from outrider.base.system.nesting import (
     load_json,
 )
+from outrider.parsers.text.prefixes import RANK_TAG, stamp
 
 _MONTHS: Final = {
     name: number

@@ -8,7 +8,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 #: Rows that may be above the header of a table: a title, a date, Excel's `sep=;`.
 TITLE_ROWS_MAX: Final = 6

@@ -22,13 +22,13 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from outrider.base.system.nesting import (
+    load_json_at,
+)
 from outrider.parsers.text.kernel_log_prefix import begins_as_kernel_message, split_record
 from outrider.parsers.text.prefixes import visible_text
 from outrider.parsers.text.tables import TITLE_ROWS_MAX, delimiter_of
 from outrider.protocol.wire import UNREADABLE
-from outrider.system.nesting import (
-    load_json_at,
-)
 
 #: Non-empty lines at the beginning of a log by which its form is recognised.
 LINES_TRIED: Final = 200

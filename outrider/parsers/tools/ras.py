@@ -9,8 +9,8 @@ import re
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from outrider.protocol.wire import JsonObject
-from outrider.system.nesting import load_json_at
+from outrider.base.json_types import JsonObject
+from outrider.base.system.nesting import load_json_at
 
 RANKS_MAX: Final = 200_000
 LINE_CHARS_MAX: Final = 1000

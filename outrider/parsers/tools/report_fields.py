@@ -17,14 +17,14 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from xml.parsers import expat
 
-from outrider.parsers.text.parallel_shell import outputs_by_host, text_of
-from outrider.parsers.text.tables import delimiter_of
-from outrider.system.nesting import (
+from outrider.base.system.nesting import (
     NESTING_MAX,
     TOO_DEEP,
     TooDeepError,
     load_json_at,
 )
+from outrider.parsers.text.parallel_shell import outputs_by_host, text_of
+from outrider.parsers.text.tables import delimiter_of
 
 
 class Field(NamedTuple):

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from outrider.system.nesting import (
+from outrider.base.system.nesting import (
     load_json_at,
 )
 

@@ -9,16 +9,16 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from outrider.errors import InputError
-from outrider.parsers.text.tables import Row, is_number, read_numbers, read_table
-from outrider.parsers.training import tensorboard_events
-from outrider.parsers.training.loss_names import is_among_moving_targets
-from outrider.system.nesting import (
+from outrider.base.errors import InputError
+from outrider.base.system.nesting import (
     TOO_DEEP,
     TooDeepError,
     load_json_at,
 )
-from outrider.user_text import decode
+from outrider.base.user_text import decode
+from outrider.parsers.text.tables import Row, is_number, read_numbers, read_table
+from outrider.parsers.training import tensorboard_events
+from outrider.parsers.training.loss_names import is_among_moving_targets
 
 HISTORY_BYTES_MAX: Final = 256 << 20
 #: Names as `_plain` writes them; an earlier one is preferred. W&B's `Step` counts calls of `log`.

@@ -5,11 +5,11 @@ from typing import Annotated
 
 import msgspec
 
+from outrider.model.restart_phases import RestartPhases
+from outrider.model.timeout_order import SiteTimeouts
 from outrider.protocol.local_socket.rank import LAUNCH_CHARS_MAX, RankEvent
 from outrider.protocol.wire import Placement
-from outrider.restart_phases import RestartPhases
 from outrider.signals import JobOwner, NodeCheckResult
-from outrider.timeout_order import SiteTimeouts
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
 _Fence = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]

@@ -11,9 +11,9 @@ import queue
 import weakref
 from typing import Any, Final
 
+from outrider.base.system.threads import checked_thread
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices import graph_captures
-from outrider.system.threads import checked_thread
 
 #: Copies continue without pinned memory if pinning takes longer: it may wait for a hung device.
 _PIN_SECONDS_MAX: Final = 30.0

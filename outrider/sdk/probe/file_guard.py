@@ -19,7 +19,7 @@ from outrider.sdk.probe.rank_trace import RankTrace
 from outrider.sdk.torch_patches import Function, Patch
 
 #: They may have forked the script, by other calls in each start.
-_STARTERS: Final = ("outrider.launcher", "outrider.check_resume")
+_STARTERS: Final = ("outrider.launcher", "outrider.cli.check_resume")
 _WRITES: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _REPLACES: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import cast
 
 from outrider.protocol.area import CopyArea, SharedFile
-from outrider.protocol.copy_wire import ANSWER_SECONDS, TIMEOUT_SECONDS, NoAnswerError, fetch_copy
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.collectives import all_reduce_max, has_process_group
 from outrider.sdk.restore.from_replicas import share_newest, state_classes
 from outrider.sdk.restore.late_copies import LateCopies, OwnNode, Silence, SilentHolder
 from outrider.sdk.restore.saved_state import SavedState, agree_on_step
 from outrider.sdk.settings import RankIdentity
+from outrider.snapshots.copy_wire import ANSWER_SECONDS, TIMEOUT_SECONDS, NoAnswerError, fetch_copy
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders
 from outrider.snapshots.layout import job_folder

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from outrider.base.system.threads import checked_thread
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.save.snapshotter import RankContext
 from outrider.snapshots.archive import Archive, ArchiveError
@@ -20,7 +21,6 @@ from outrider.snapshots.layout import ARCHIVING, job_folder, step_name, timeline
 from outrider.snapshots.node_poller import NodePoller, folder_topic
 from outrider.snapshots.restore import read_set
 from outrider.snapshots.rollback import read_rollbacks
-from outrider.system.threads import checked_thread
 
 _POLL_SECONDS: Final = 0.5
 _WAITING_MAX: Final = 8

@@ -14,11 +14,11 @@ import weakref
 from pathlib import Path
 from typing import Final
 
+from outrider.base.system.host_memory import free_bytes, is_in_memory
+from outrider.base.system.linux import memory_file
 from outrider.protocol.area import CopyArea, area_bytes, half_offset, initialize, map_file
 from outrider.sdk.save.memory_claims import MemoryClaim, NoMemoryError
 from outrider.snapshots.errors import SnapshotError
-from outrider.system.host_memory import free_bytes, is_in_memory
-from outrider.system.linux import memory_file
 
 #: Memory is allocated in pieces, since the training and other users' jobs may take some meanwhile.
 _PIECE_BYTES: Final = 1 << 30

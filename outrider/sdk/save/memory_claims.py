@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from outrider.rank_environment import node_ranks_of
+from outrider.base.rank_environment import node_ranks_of
 from outrider.snapshots.copy_budget import MemoryUse, why_over_budget
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.rank_states import check_own_folder, local_folder

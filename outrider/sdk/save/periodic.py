@@ -17,7 +17,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from outrider import reliability
+from outrider.base.system.threads import checked_thread
+from outrider.model import reliability
 from outrider.protocol.area import EACH_STEP, Label
 from outrider.sdk.log import NO_SNAPSHOTS, info, warn_for_job, warn_once
 from outrider.sdk.save.copier import UnverifiedStepError
@@ -29,7 +30,6 @@ from outrider.snapshots.node_files import Batch
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
 from outrider.snapshots.replicas import SnapshotSchedule
 from outrider.snapshots.writer import WriteRequest
-from outrider.system.threads import checked_thread
 
 _NEVER: Final = sys.maxsize
 #: A periodic snapshot that is not complete after this time will not be: a rank is lost.

@@ -5,11 +5,11 @@ import os
 from collections.abc import Callable
 from typing import Final
 
+from outrider.base.units import size_text
 from outrider.sdk.log import NO_SNAPSHOTS, NOT_SAVED_REMEDY, info
 from outrider.sdk.save.memory_claims import local_ranks
 from outrider.sdk.save.snapshotter import RankContext
 from outrider.snapshots.holders import Holders
-from outrider.units import size_text
 
 #: Interval at which the site gets the text again, for witnesses that have restarted.
 REPEAT_SECONDS: Final = 300.0

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from outrider.base.system.threads import checked_thread
 from outrider.sdk.log import info
 from outrider.sdk.save.snapshotter import RankContext
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.run_record import RunRecord, write_record
-from outrider.system.threads import checked_thread
 
 #: Interval at which slot 0 records the last finished step.
 RECORD_SECONDS: Final = 5.0

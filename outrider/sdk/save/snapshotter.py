@@ -13,7 +13,6 @@ from typing import Any, Final, NotRequired, Protocol, TypedDict
 from outrider.protocol import launcher_notes
 from outrider.protocol.area import Label
 from outrider.protocol.cells import NO_SNAPSHOTS, CommandCell
-from outrider.protocol.copy_wire import fetch_copy
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.overhead import OverheadBudget
 from outrider.sdk.save.copier import Copier, StateChangingError, UnverifiedStepError
@@ -23,6 +22,7 @@ from outrider.sdk.save.writer_threads import SnapshotWriter, WriteResult
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state.state_check import StateHolders
 from outrider.sdk.watch.progress import RankProgress
+from outrider.snapshots.copy_wire import fetch_copy
 from outrider.snapshots.errors import SnapshotError, StaleFenceError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import step_of

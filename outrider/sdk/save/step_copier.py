@@ -21,13 +21,13 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from outrider.base.system.threads import checked_thread
 from outrider.protocol.area import EACH_STEP
 from outrider.sdk import overhead
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.save.copier import Copier, UnverifiedStepError
 from outrider.snapshots import copy_intervals
 from outrider.snapshots.errors import SnapshotError
-from outrider.system.threads import checked_thread
 
 #: Longer than any copy takes.
 _CLOSE_SECONDS: Final = 60.0

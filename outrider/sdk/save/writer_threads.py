@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Literal
 
+from outrider.base.system.threads import checked_thread
 from outrider.protocol import launcher_notes
 from outrider.protocol.area import EACH_STEP, CopyArea
 from outrider.sdk.save.copier import Copier
@@ -28,7 +29,6 @@ from outrider.snapshots.errors import (
 from outrider.snapshots.layout import step_of
 from outrider.snapshots.manifest import ShardEntry
 from outrider.snapshots.writer import WriteProgress, WriteRequest, check_finite, write
-from outrider.system.threads import checked_thread
 
 #: One periodic snapshot that hangs in storage, and an emergency snapshot beside it.
 _THREADS_MAX = 2

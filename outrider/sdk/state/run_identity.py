@@ -5,7 +5,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from outrider.formats import refusal
+from outrider.model.formats import refusal
 from outrider.sdk.state import command_line
 from outrider.sdk.state.optimizers import AttachedOptimizer
 from outrider.snapshots.errors import LaterReleaseError

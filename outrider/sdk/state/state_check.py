@@ -18,6 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from outrider.base.system.threads import checked_thread
 from outrider.sdk.log import warn_once
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.checksums import checksums
@@ -32,7 +33,6 @@ from outrider.snapshots.layout import first_run_of, job_folder
 from outrider.snapshots.node_files import Batch, CommonSnapshot, NodeFiles, Replace, final_batch
 from outrider.snapshots.replicas import shared_position
 from outrider.snapshots.shard import ShardLayout, lay_out
-from outrider.system.threads import checked_thread
 
 #: Wrappers that shard a module's parameters. Reading them gathers or moves parameters.
 _SHARDING_MODULES: Final = {

@@ -5,9 +5,9 @@ import contextlib
 import math
 from pathlib import Path
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
+from outrider.base.system.threads import checked_thread
 from outrider.sdk.log import warn_once
-from outrider.system.threads import checked_thread
 
 
 class ReferenceRun:

@@ -20,10 +20,10 @@ import sys
 from types import FrameType
 from typing import Final
 
+from outrider.base.system.safe_paths import check_listener
+from outrider.base.system.threads import checked_thread
 from outrider.protocol.local_socket.rank import StackHello, encode
 from outrider.sdk.watch.compute_timer import device_position
-from outrider.system.safe_paths import check_listener
-from outrider.system.threads import checked_thread
 
 #: A process without a handler ignores it.
 SIGNAL: Final = signal.SIGURG

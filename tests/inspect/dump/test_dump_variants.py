@@ -11,7 +11,7 @@ from inspect_cases import Case, check, findings_of
 
 from detectors.inspect.context import make_context
 from detectors.inspect.input.sources import Source
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 RANKS = {str(rank): [f"n{rank // 8}", rank % 8] for rank in range(32)}
 JOB = {"job": "j1", "ranks": RANKS}

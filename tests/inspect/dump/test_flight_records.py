@@ -12,7 +12,7 @@ from detectors.core.rules.analysis.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
 from detectors.inspect.input.kinds import guess_kind
 from detectors.inspect.input.sources import Source
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.parsers.dumps.flight import make_dump
 from outrider.parsers.dumps.flight_progress import summarize
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from detectors.inspect.command import inspect
 from detectors.inspect.input import archives
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 HEALTHY = b"".join(b"step %d loss %.2f\n" % (step, 3 - step / 10) for step in range(1, 9))
 FAILED = HEALTHY + b"[rank1]: torch.OutOfMemoryError: CUDA out of memory.\n"

@@ -13,8 +13,8 @@ from click.testing import CliRunner, Result
 
 from detectors.inspect.command import inspect
 from detectors.inspect.input import sources
-from outrider.cli.shell import make_visible, visible_output
-from outrider.cli.terminal import progress_bar
+from outrider.base.command_line.escapes import make_visible, visible_output
+from outrider.base.command_line.terminal import progress_bar
 
 BOOT = "[1.000000] usb 1-1: new high-speed USB device number 2 using xhci_hcd\n" * 1000
 LOST = "[100.000000] NVRM: Xid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus.\n"

@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.system.nesting import (
+from outrider.base.system.nesting import (
     NESTING_MAX,
     TOO_DEEP,
     TooDeepError,

@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 BOOT = "[Mon Jan  5 03:00:00 2026] usb 1-1: new device\n"
 LOST = "[Tue Jan  6 09:00:00 2026] NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus.\n"

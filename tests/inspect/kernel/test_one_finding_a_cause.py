@@ -5,7 +5,7 @@ from click.testing import CliRunner
 from test_boots import LOST_GPU, findings
 
 from detectors.inspect.command import inspect
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 NOW = "Apr 03 01:00:00"
 REBOOT = "NVRM: Xid (PCI:0000:{}b:00): 154, GPU recovery action changed from 0x0 (None) to 0x2 (OS)"

@@ -5,7 +5,7 @@ from click.testing import CliRunner
 from test_abstaining import ask
 
 from detectors.inspect.command import inspect
-from outrider.explain.command import explain
+from outrider.cli.explain.command import explain
 
 BOOT = "[0.000000] Linux version 6.1.0\n"
 INVOKED = "sshd invoked oom-killer: gfp_mask=0xcc0(GFP_KERNEL), order=0, oom_score_adj=0"

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from scrape_cases import Rows, always, check_finding, findings_of, page
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 NODES = {f"n{n}:9100": f"n{n}" for n in range(6)} | {"n1:9400": "n1"}
 SITE: dict[str, Any] = {"instances": NODES, "expected": {"gpus": 8}}

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 XID = "[900.0] NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus.\n"
 XML = '<nvidia_smi_log><gpu id="0000:1B:00.0"><serial>1</serial></gpu></nvidia_smi_log>\n'

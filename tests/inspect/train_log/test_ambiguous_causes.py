@@ -5,7 +5,7 @@ from click.testing import CliRunner
 from inspect_cases import steps as timed_steps
 
 from detectors.inspect.command import inspect
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 XID = "[900.0] NVRM: Xid (PCI:0000:3b:00): {}, pid=7, Channel ID 00000008\n"
 NO_DRIVER = "NVIDIA-SMI has failed because it couldn't communicate with the NVIDIA driver.\n"

@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 MISSING_HELPER = "python: can't open file 'helper.py': [Errno 2] No such file or directory\n"
 EPOCHS = "".join(f"Epoch {n}/9, Train Loss: 0.{99 - n}\n" for n in range(1, 10))

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 CHANCE = random.Random(1)
 FALLING = [1 + 4 / (step + 2) ** 0.5 + CHANCE.gauss(0, 0.03) for step in range(100)]

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.parsers.training.loss_history import read_histories
 
 #: Written by `SummaryWriter` of torch: `train/loss` 2.5 at step 300 as a simple value and 2.25 at

@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 
 NCCL = "n1:7:9 [0] a.cc:1 NCCL WARN "
 LOGGED = "error in hook: 'NoneType' object is not callable\n"

@@ -6,9 +6,9 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
+from outrider.catalogue.entries import DOES, entry_text, explain_message
 from outrider.catalogue.message_book import MESSAGES
-from outrider.explain.command import explain
-from outrider.explain.entries import DOES, entry_text, explain_message
+from outrider.cli.explain.command import explain
 
 AMD = "[900.0] amdgpu 0000:46:00.0: amdgpu: "
 RESET = "[901.0] amdgpu 0000:47:00.0: amdgpu: GPU reset begin!\n"

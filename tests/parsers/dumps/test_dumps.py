@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from outrider.errors import InputError
+from outrider.base.errors import InputError
 from outrider.parsers.dumps.flight import make_dump, read_json, read_pickle
 from outrider.parsers.dumps.stacks import parse_stacks
 from outrider.parsers.tools.ras import is_ras, parse_ras

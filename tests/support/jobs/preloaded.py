@@ -17,7 +17,7 @@ from support.jobs import cluster, exported  # noqa: F401
 
 import outrider.integrations.hooks
 import outrider.sdk.attaching  # noqa: F401
-from outrider.system.linux import die_with_parent
+from outrider.base.system.linux import die_with_parent
 
 # A fork server stays while its children run, and the ranks end only with it.
 die_with_parent(os.getppid())

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from unittest.mock import MagicMock
 
-from outrider.system.linux import die_with_parent
+from outrider.base.system.linux import die_with_parent
 
 
 def run_rank(command, setup, environment, options, pace, log):

@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from outrider.catalogue import FAULTS, RESPONSES, FaultClass
-from outrider.catalogue.faults import with_symptom
-from outrider.incidents import DISK_LINK, MACHINE_CULPRITS, Incident, State, Vote
+from outrider.catalogue.faults import MACHINE_CULPRITS, with_symptom
+from outrider.incidents import DISK_LINK, Incident, State, Vote
 
 #: From this depth on a fault can stop a job, whatever its response is.
 STOPS_JOB_DEPTH: Final = 5

@@ -5,7 +5,7 @@ from typing import Final
 from detectors.core.cluster.state import FIRST_STEPS, JobState
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.incidents.quorum import Quorum
-from outrider.recovery.restart_budget import AttemptSteps
+from outrider.model.recovery.restart_budget import AttemptSteps
 
 #: Runs whose slowest start is remembered.
 RUNS_MAX: Final = 256

@@ -15,8 +15,8 @@ from detectors.core.leader.scheduler_view import (
     without_record,
 )
 from outrider.incidents import Decision, Lifecycle, State
-from outrider.job_keys import name_of
-from outrider.recovery.restart_budget import FailureCount
+from outrider.model.job_keys import name_of
+from outrider.model.recovery.restart_budget import FailureCount
 from outrider.signals import JobOwner, JobPayload, PhasePayload, Signal, SnapshotPayload
 
 

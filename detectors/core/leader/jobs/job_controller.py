@@ -32,6 +32,7 @@ from detectors.core.leader.jobs.successors import Successors
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
+from outrider.base.rank_environment import attempt_text, first_attempt_in, start_of_attempt
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
     CONFIRMED,
@@ -51,11 +52,10 @@ from outrider.incidents import (
     is_bystander,
     still_faulty,
 )
-from outrider.job_keys import name_of
-from outrider.node_conditions import Removal
-from outrider.order_failures import JOB_COMPLETED, OrderFailure, fails_as
-from outrider.rank_environment import attempt_text, first_attempt_in, start_of_attempt
-from outrider.refusals import ActionRefusal, RefusalKind
+from outrider.incidents.order_failures import JOB_COMPLETED, OrderFailure, fails_as
+from outrider.model.job_keys import name_of
+from outrider.model.node_conditions import Removal
+from outrider.model.refusals import ActionRefusal, RefusalKind
 
 #: How long the alert of a failed program stays open, seconds. Alertmanager sends nothing of an
 #: alert that ends within its `group_wait`, which is 30 s unless a site sets it.

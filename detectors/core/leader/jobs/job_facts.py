@@ -25,8 +25,8 @@ from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.catalogue import FAULTS
 from outrider.incidents import Incident, JobStop, Lifecycle, State
-from outrider.node_conditions import Removal
-from outrider.refusals import OBSERVED, ActionRefusal
+from outrider.model.node_conditions import Removal
+from outrider.model.refusals import OBSERVED, ActionRefusal
 
 
 class FactFinder:

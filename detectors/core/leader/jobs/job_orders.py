@@ -28,7 +28,7 @@ from outrider.incidents import (
     SnapshotTarget,
     still_faulty,
 )
-from outrider.refusals import ActionRefusal, RefusalKind
+from outrider.model.refusals import ActionRefusal, RefusalKind
 
 #: So many snapshots of a job within so many seconds suffice, unless it is about to be restarted.
 #: Each order goes to all its nodes, and a fault may be reported of every one.

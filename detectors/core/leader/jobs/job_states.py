@@ -13,6 +13,9 @@ from typing import Final
 from detectors.core.cluster.job_stops import pause_seconds
 from detectors.core.leader.council_state import NewestRestart
 from detectors.core.leader.scheduler_view import ScheduledJob
+from outrider.base.hostlist import compress
+from outrider.base.rank_environment import start_of_attempt
+from outrider.base.shell_commands import outrider_command
 from outrider.config.policy import Policy
 from outrider.incidents import (
     BETWEEN_PROGRAMS,
@@ -27,12 +30,9 @@ from outrider.incidents import (
     Lifecycle,
     Turn,
 )
-from outrider.order_failures import JOB_COMPLETED, OrderFailure, fails_as
-from outrider.outage_text import SUBMIT_AGAIN, restart_advice
-from outrider.parsers.text.hostlist import compress
-from outrider.rank_environment import start_of_attempt
-from outrider.refusals import ActionRefusal, RefusalKind
-from outrider.shell_commands import outrider_command
+from outrider.incidents.order_failures import JOB_COMPLETED, OrderFailure, fails_as
+from outrider.incidents.outage_text import SUBMIT_AGAIN, restart_advice
+from outrider.model.refusals import ActionRefusal, RefusalKind
 
 #: Views that arrive within this time of a decision may be older than it.
 VIEW_LAG_SECONDS: Final = 1.0

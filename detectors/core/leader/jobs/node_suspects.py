@@ -1,7 +1,7 @@
 """Track which nodes repeatedly fail first under their jobs, and act on the result.
 
-Each job has a failure record (`outrider.recovery.failure_record`). It receives every move of ranks
-between nodes, whether the site or the job's launchers decided it.
+Each job has a failure record (`outrider.model.recovery.failure_record`). It receives every move of
+ranks between nodes, whether the site or the job's launchers decided it.
 """
 
 from collections.abc import Collection
@@ -17,8 +17,8 @@ from detectors.core.leader.nodes.node_table import NodeTable
 from outrider.catalogue import FAULTS
 from outrider.catalogue.message_book import MessageBook
 from outrider.incidents import Decision, Incident, State
-from outrider.node_conditions import ServiceState
-from outrider.recovery.failure_record import FailureRecord, NodeFailure, Relocation
+from outrider.model.node_conditions import ServiceState
+from outrider.model.recovery.failure_record import FailureRecord, NodeFailure, Relocation
 from outrider.signals import Subject
 
 NAMED: Final = "node.repeated_failures"

@@ -22,6 +22,7 @@ from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECOND
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
+from outrider.base.rank_environment import attempt_text
 from outrider.catalogue.faults import FAULTS, with_symptom
 from outrider.incidents import (
     CONFIRMED,
@@ -39,9 +40,8 @@ from outrider.incidents import (
     WitnessView,
     vote_key,
 )
-from outrider.job_keys import name_of
-from outrider.node_conditions import ServiceState
-from outrider.rank_environment import attempt_text
+from outrider.model.job_keys import name_of
+from outrider.model.node_conditions import ServiceState
 from outrider.signals import Subject
 
 #: Faults of a job that does not run.

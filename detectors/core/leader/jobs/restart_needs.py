@@ -14,8 +14,8 @@ from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.catalogue import FAULTS
 from outrider.incidents import CONFIRMED, Incident, is_bystander, nodes_to_remove, still_faulty
-from outrider.node_conditions import ServiceState
-from outrider.refusals import ActionRefusal, RefusalKind, parse_refusal
+from outrider.model.node_conditions import ServiceState
+from outrider.model.refusals import ActionRefusal, RefusalKind, parse_refusal
 
 
 def calls_for_restart(incident: Incident) -> bool:

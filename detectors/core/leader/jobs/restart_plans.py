@@ -15,9 +15,9 @@ from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.nodes.node_table import NodeTable
 from outrider.catalogue import FAULTS
 from outrider.incidents import Incident, Lifecycle, Replace, not_released, still_faulty
-from outrider.node_conditions import ServiceState
+from outrider.model.node_conditions import ServiceState
+from outrider.model.recovery.placement import place
 from outrider.protocol.wire import Placement, RerunPlan
-from outrider.recovery.placement import place
 
 
 @dataclass(slots=True)

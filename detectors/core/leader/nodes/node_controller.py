@@ -26,6 +26,7 @@ from detectors.core.leader.nodes.unstarted_jobs import (
 from detectors.core.leader.orders.action_limits import HOUR
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
+from outrider.base.rank_environment import first_attempt_in, start_of_attempt
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
     CONFIRMED,
@@ -42,8 +43,7 @@ from outrider.incidents import (
     nodes_to_remove,
     not_released,
 )
-from outrider.rank_environment import first_attempt_in, start_of_attempt
-from outrider.refusals import ActionRefusal, RefusalKind
+from outrider.model.refusals import ActionRefusal, RefusalKind
 
 #: A job that starts on a node so long after it was drained did not start there by chance: the
 #: scheduler has received the order by then.

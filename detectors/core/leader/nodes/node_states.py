@@ -15,7 +15,7 @@ from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.catalogue import FAULTS
 from outrider.incidents import OPEN, Decision, Incident, not_released, still_faulty
-from outrider.node_conditions import (
+from outrider.model.node_conditions import (
     DRAINED_BY_OTHERS,
     IN_SERVICE,
     NodeChange,
@@ -23,7 +23,7 @@ from outrider.node_conditions import (
     Removal,
     ServiceState,
 )
-from outrider.refusals import RefusalKind
+from outrider.model.refusals import RefusalKind
 
 _REFUSED: Final = {
     RefusalKind.OBSERVE: Removal.OBSERVED,

@@ -8,7 +8,7 @@ from detectors.core.leader.nodes.spares import Spares
 from detectors.core.leader.orders.action_limits import ActionLimiter
 from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.incidents import Incident, not_released
-from outrider.node_conditions import IN_SERVICE, NodeCondition, ServiceState
+from outrider.model.node_conditions import IN_SERVICE, NodeCondition, ServiceState
 
 
 class NodeTable:

@@ -14,7 +14,7 @@ from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.config.policy import Policy
 from outrider.incidents import Incident, RepairTarget, with_job_name
-from outrider.refusals import ActionRefusal, RefusalKind
+from outrider.model.refusals import ActionRefusal, RefusalKind
 
 
 def repair_for(node: str, incident: Incident, policy: Policy) -> WantedRepair | None:

@@ -10,8 +10,8 @@ from detectors.core.leader.modes import OwnedJob, mode_of
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.config.policy import Policy
 from outrider.incidents import Incident
-from outrider.maintenance import silence_key
-from outrider.refusals import (
+from outrider.incidents.maintenance import silence_key
+from outrider.model.refusals import (
     NEEDS_APPROVAL,
     NOT_APPROVED,
     OBSERVED,

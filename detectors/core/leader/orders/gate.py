@@ -15,7 +15,7 @@ from detectors.core.leader.orders.action_limits import ActionLimiter
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from outrider.config.policy import Policy
 from outrider.incidents import Action, ActionResult, ActionTarget, RestartTarget, short_hash
-from outrider.refusals import ActionRefusal, RefusalKind
+from outrider.model.refusals import ActionRefusal, RefusalKind
 
 #: How far a job's fence may be ahead: by restarts that its launchers made, or because the ledger
 #: was lost and the leader's clock, whose milliseconds give the first fence, is hours behind.

@@ -13,7 +13,7 @@ from detectors.core.leader.orders.action_limits import ActionLimiter
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.incidents import OPEN, Incident, PageTarget, with_job_name
-from outrider.refusals import OBSERVED
+from outrider.model.refusals import OBSERVED
 
 
 class Mute(Enum):

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from detectors.core.leader.modes import OwnedJob
 from outrider.incidents import ActionName, ActionTarget
-from outrider.refusals import ActionRefusal
+from outrider.model.refusals import ActionRefusal
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

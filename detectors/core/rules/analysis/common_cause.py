@@ -1,6 +1,7 @@
 """Find the smallest shared component (switch, rack, feed, mount) that explains many failures.
 
-The site is a graph (`outrider.topology`). Its leaves are nodes, their network ports, and their uses
+The site is a graph (`outrider.model.topology_graph`).
+Its leaves are nodes, their network ports, and their uses
 of mounts; its inner vertices are what these share: leaf switch, rack, power feed, spine, rail,
 mount. An inner vertex can be the cause if most parts below it fail and none of them works. (A
 client that is still served, from a cache or by another server, does not clear a mount for which
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from detectors.core.cluster.topology import Part, Topology, Vertex
-from outrider.topology.graph import SHARED
+from outrider.model.topology_graph import SHARED
 
 if TYPE_CHECKING:
     import numpy as np

@@ -9,7 +9,7 @@ from typing import Final
 from detectors.core.cluster.state import Gpu
 from detectors.core.rules.suspicions import SuspicionTable
 from outrider.incidents import Evidence
-from outrider.job_keys import name_of
+from outrider.model.job_keys import name_of
 from outrider.signals import Subject
 
 #: GPUs of one job whose errors are suspected one by one at a time.

@@ -25,7 +25,7 @@ from detectors.core.rules.gpus.gpu_xid_cases import (
 from outrider.catalogue.codes import CodeBook, CodeMeaning, read_code, read_repeated
 from outrider.catalogue.faults import RESPONSES, Response
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
-from outrider.job_keys import name_of
+from outrider.model.job_keys import name_of
 from outrider.parsers.kernel.sxid import parse_sxid
 from outrider.parsers.kernel.xid import parse_xid
 from outrider.signals import (

@@ -14,7 +14,7 @@ from typing import Final
 from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from outrider.incidents import Evidence, Verdict, VoteDetails, confirmation
-from outrider.job_keys import name_of
+from outrider.model.job_keys import name_of
 from outrider.parsers.kernel.host_kernel_messages import awaited_resource
 from outrider.signals import KernelPayload, Payload, Signal, Subject
 

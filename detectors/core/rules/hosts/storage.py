@@ -15,8 +15,8 @@ from detectors.core.rules.network.shared_ports import Locate
 from detectors.core.rules.suspicions import Suspicion
 from outrider.catalogue import FAULTS
 from outrider.config.collectors import CollectorsSection
-from outrider.hardware_states import WRONG_PATH, MountState, mount_state
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
+from outrider.parsers.hardware_states import WRONG_PATH, MountState, mount_state
 from outrider.signals import Signal, StoragePayload, Subject
 
 #: A storage operation that takes longer hangs; a loaded parallel file system answers within some

@@ -25,16 +25,9 @@ from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from detectors.core.rules.jobs.rank_errors import RankErrors
 from detectors.core.rules.network.port_links import PEER_ERROR_SECONDS
 from outrider.catalogue import FAULTS
+from outrider.catalogue.faults import MACHINE_CULPRITS
 from outrider.catalogue.message_book import MessageBook
-from outrider.incidents import (
-    KILLED_CODES,
-    MACHINE_CULPRITS,
-    Evidence,
-    StopKind,
-    VoteDetails,
-    confirmation,
-    vote_key,
-)
+from outrider.incidents import KILLED_CODES, Evidence, StopKind, VoteDetails, confirmation, vote_key
 from outrider.signals import (
     CollectiveErrorPayload,
     CollectiveTimeoutPayload,

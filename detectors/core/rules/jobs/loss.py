@@ -26,7 +26,7 @@ from detectors.core.rules.analysis.loss_trend import (
 )
 from detectors.core.rules.base import RuleContext
 from outrider.incidents import VoteDetails, confirmation
-from outrider.job_keys import from_short_form
+from outrider.model.job_keys import from_short_form
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import NUMBER, PRINTED, Signal, StepPayload, Subject, as_metric_value
 

@@ -14,8 +14,8 @@ from detectors.core.rules.jobs.loss import LossRule
 from detectors.core.rules.jobs.lost_work import LostWorkRule
 from detectors.core.rules.jobs.resume import ResumeRule
 from detectors.core.rules.jobs.stragglers import StragglerRule
+from outrider.base.rank_environment import attempt_text
 from outrider.protocol.step_summaries import NodeSteps
-from outrider.rank_environment import attempt_text
 from outrider.signals import Payload, Signal, SnapshotPayload, StepPayload
 
 

@@ -22,7 +22,7 @@ from detectors.core.rules.analysis.job_step_time import BASE_STEPS, JobStepTime,
 from detectors.core.rules.base import RuleContext
 from outrider.config.detection import ReadingLimits
 from outrider.incidents import VoteDetails, confirmation
-from outrider.job_keys import from_short_form
+from outrider.model.job_keys import from_short_form
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import NUMBER, Signal, StepPayload, Subject
 
