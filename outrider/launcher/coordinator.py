@@ -6,8 +6,8 @@ I/O. Times are monotonic seconds of the launcher in which the coordinator runs.
 A rank that fails ends the attempt of all ranks, because the others only wait for it. Where the site
 restarts jobs, its controller decides and the coordinator carries out its order; the survivors save
 their last step until that arrives. If no order comes, the coordinator decides with the same
-placement function, failure record and budget (`outrider.model.recovery`), and with the contents of the
-last order.
+placement function, failure record and budget (`outrider.model.recovery`), and with the contents
+of the last order.
 
 The waits for an order and for ranks to end last longer while a rank is writing a snapshot.
 

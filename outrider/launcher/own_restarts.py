@@ -55,7 +55,7 @@ class RestartVerdict(NamedTuple):
 
 
 class OwnRestarts:
-    """Spends the job's budget (`outrider.model.recovery.restart_budget`) on restarts that can help."""
+    """Spends the job's `restart_budget` on those restarts that can help."""
 
     def __init__(
         self,
