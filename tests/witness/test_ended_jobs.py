@@ -11,7 +11,8 @@ import msgspec
 import pytest
 from witness_doubles import FLEET, FakeEngine, RecentWithEngine
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.job_state import JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.council import Council
 from detectors.core.leader.jobs.job_controller import KEPT_SECONDS
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
@@ -328,8 +329,8 @@ async def test_a_witness_that_hears_a_job_corrects_one_that_forgot_it(
         hearing._on_signal(job(3))
         writing = stack.enter_context(running(hearing.engine))
         await written_whole(hearing.ledger)
-        deaf._forget_job("j", Announce.SILENCE)
-        await deaf._read_controls()
+        deaf.job_ends.forget("j", Announce.SILENCE)
+        await deaf.controls.read()
         with running(deaf.engine):
             async with asyncio.timeout(60):
                 while "over" not in (await controls_of(deaf.ledger))["j"]["data"]:
@@ -339,10 +340,10 @@ async def test_a_witness_that_hears_a_job_corrects_one_that_forgot_it(
             3,
             {"over": True},
         ) and "j" not in deaf.engine.jobs
-        await hearing._read_controls()
+        await hearing.controls.read()
         await written_whole(hearing.ledger)
         assert not writing.done()
-        await deaf._read_controls()
+        await deaf.controls.read()
         assert deaf.engine.jobs["j"].attempt == 3, "and who was wrong knows it again"
 
 
