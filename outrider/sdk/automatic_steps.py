@@ -122,7 +122,7 @@ class AutomaticSteps:
     def _stop(self) -> None:
         self._is_off = True
         if self._run is not None:
-            self._run.close()  # without effect in a forked process
+            self._run.end(finished=True)  # without effect in a forked process
 
     def _batch(self, *_: Any) -> None:
         self._batches += 1

@@ -29,6 +29,7 @@ from outrider.sdk.watch.failures import describe_failure
 from outrider.snapshots.divergence import add_late_shard
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.publish import has_written
+from outrider.system.threads import raise_thread_failure
 
 
 class Run:
@@ -199,6 +200,7 @@ class Run:
                 recorded one. Or a rollback has abandoned step `after`, or OUTRIDER_SNAPSHOTS is a
                 URL.
             StaleFenceError: a newer attempt of this job has replaced this one.
+            RuntimeError: a thread of the SDK has failed. A step and `close` raise it too.
         """
         return self._restore(range(after + 1, up_to + 1), rolls_back=up_to < sys.maxsize)
 
@@ -220,8 +222,12 @@ class Run:
 
     def _restore(self, steps: range, **options: Any) -> int | None:
         self.has_sought_snapshot = True
-        with marked_restore():
-            return self._start.restore(steps, **options)
+        raise_thread_failure()
+        try:
+            with marked_restore():
+                return self._start.restore(steps, **options)
+        finally:
+            raise_thread_failure()  # a restore without the side thread lacks the agent's copies
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the epochs that are left of `count`, and call the sampler's `set_epoch`.
@@ -275,6 +281,7 @@ class Run:
     def close(self) -> None:
         """End the run: save its last step, mark it as finished, and notify the agent."""
         self.end(finished=sys.exception() is None)  # it may be called in `finally`
+        raise_thread_failure()
 
     def end(self, *, finished: bool = False) -> None:
         """End the run as `close` does; `finished`: the script has completed its training."""
@@ -380,6 +387,7 @@ class Run:
         if error is not None:
             self.handle_exception(error)
         self.end(finished=error is None)
+        raise_thread_failure()
 
     def handle_exception(self, error: BaseException) -> None:
         """Have the side thread save after an exception; wait until the process may end.
@@ -404,6 +412,7 @@ class Run:
                     return
 
     def _begin_step(self) -> None:
+        raise_thread_failure()
         self._steps.begin()
 
     def _end_step(self) -> None:

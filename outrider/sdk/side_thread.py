@@ -2,8 +2,8 @@
 
 It executes the agent's commands, detects a stall, an exception and SIGTERM, makes copies of the
 state, has them written, and ends the process when that is ordered. Python's signal handlers cannot
-do this: they do not run while the training thread hangs in a collective. Any exception in this
-thread is caught and logged; the training continues without monitoring.
+do this: they do not run while the training thread hangs in a collective. An exception in a check
+is logged, and the next check follows.
 """
 
 import contextlib

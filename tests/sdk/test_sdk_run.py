@@ -24,7 +24,10 @@ from outrider.protocol.area import CopyArea
 from outrider.sdk import overhead
 from outrider.sdk.save import missing_copies
 from outrider.sdk.save.copier import StateChangingError
+from outrider.sdk.save.recorder import Recorder
 from outrider.sdk.settings import RankIdentity, RunOptions
+from outrider.sdk.side_thread import SideThread
+from outrider.sdk.state.state_check import ReplicaCheck
 from outrider.sdk.watch.failures import StallDetector
 from outrider.snapshots import RestoreError, StaleFenceError, raise_fence, replicas
 from outrider.snapshots.restore import newest_step
@@ -856,3 +859,24 @@ def test_a_slow_snapshot_outlasts_its_deadline_and_says_that_it_is_writing(
     assert agent.events_of("snapshot", state="writing")[0]["data"].get("in_memory") is in_memory
     go_on.set()
     assert until(lambda: agent.events_of("snapshot", state="committed"))[0]["value"] == 2
+
+
+@pytest.mark.parametrize("thread", [SideThread, Recorder, ReplicaCheck])
+@pytest.mark.parametrize("call", ["restore", "step", "close"])
+def test_the_script_gets_the_error_of_a_thread_that_has_died(
+    job, agent, tmp_path, monkeypatch, thread, call
+):
+    logged = []
+    monkeypatch.setattr(threading, "excepthook", logged.append)
+    monkeypatch.setattr(thread, "run", lambda _: 1 // 0)
+    limits = dataclasses.replace(FAST, patience_seconds=0.1)
+    script = job(dataclasses.replace(rank(tmp_path, agent), world=2, attempt=2), limits=limits)
+    until(lambda: logged)
+    calls = {
+        "restore": script.run.restore,
+        "step": lambda: script.train(1),
+        "close": script.run.close,
+    }
+    with pytest.raises(RuntimeError, match=r"thread '\w+' has failed") as raised:
+        calls[call]()
+    assert isinstance(raised.value.__cause__, ZeroDivisionError)
