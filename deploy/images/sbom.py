@@ -8,13 +8,13 @@ import json
 import re
 from importlib.metadata import Distribution, distributions
 
-#: The files in dashboards/console/static/vendor. htm's bundle does not name its version of preact.
-VENDORED = (("htm", "3.1.1", "Apache-2.0"), ("preact", "", "MIT"), ("uplot", "1.6.32", "MIT"))
+#: The files in dashboards/console/static/vendor.
+VENDORED = (("htm", "3.1.1", "Apache-2.0"), ("preact", "11.3.0", "MIT"), ("uplot", "1.6.32", "MIT"))
 
 
 def component(registry: str, name: str, version: str, licence: str) -> dict[str, object]:
     """Return one entry; what is unknown is left out."""
-    purl = f"pkg:{registry}/{name}@{version}".removesuffix("@")
+    purl = f"pkg:{registry}/{name}@{version}"
     licences = [{"license": {"name": licence}}] if licence else []
     entry = {"name": name, "version": version, "purl": purl, "licenses": licences}
     return {"type": "library"} | {key: value for key, value in entry.items() if value}
