@@ -85,11 +85,11 @@ class EtcdLedger:
         self._vote_lives: dict[str, tuple[float, float]] = {}
 
     async def open(self) -> None:
-        await self._etcd.open()
         try:
+            await self._etcd.open()
             await self._follower.start()
         except LedgerError, LaterFormatError:
-            await self._etcd.close()
+            await self.close()
             raise
 
     async def close(self) -> None:

@@ -40,6 +40,7 @@ from detectors.ledger.protocol import (
 )
 from detectors.ledger.statements import keep_time, prepare
 from outrider.config.ledger import LedgerSection
+from outrider.errors import OutriderError
 from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
 from outrider.protocol.wire import Order
 from outrider.system.clock import next_multiple
@@ -80,7 +81,11 @@ class SqliteLedger:
         self.clock = LedgerClock()
 
     async def open(self) -> None:
-        await self._run(self._open)
+        try:
+            await self._run(self._open)
+        except OutriderError:
+            await self.close()
+            raise
         self._watch()
 
     async def close(self) -> None:

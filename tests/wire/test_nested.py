@@ -1,4 +1,4 @@
-"""Input nested a thousand levels deep is refused by every decoder."""
+"""No decoder returns input that is nested beyond the limit."""
 
 import ast
 import socket
@@ -21,6 +21,7 @@ from detectors.replay.trace import read_header, read_signals
 from outrider.errors import InputError
 from outrider.protocol import wire
 from outrider.signals import Signal, decode_batch
+from outrider.system.nesting import NESTING_MAX
 
 DEEP = b"[" * 3000 + b"]" * 3000
 SIGNAL = b'{"t": 1, "kind": "step", "data": {"a": ' + DEEP + b"}}"
@@ -45,23 +46,24 @@ def heartbeat(_: bytes) -> Any:
     [
         (lambda _: replay(SIGNAL), InputError),
         (lambda _: decode_batch(BATCH), wire.UNREADABLE),
-        (
-            lambda deep: wire.decode_orders(
-                b'[{"number": 1, "id": "a", "order": "probe", "new": ' + deep + b"}]"
-            ),
-            wire.UNREADABLE,
-        ),
         (heartbeat, wire.WireError),
         (lambda deep: read_records(deep.decode(), "jobs", "squeue"), SchedulerError),
         (lambda deep: _parse_object(deep.decode(), "events"), CollectorError),
     ],
-    ids=["trace", "batch of signals", "orders", "heartbeat", "slurm", "cloud provider"],
+    ids=["trace", "batch of signals", "heartbeat", "slurm", "cloud provider"],
 )
 def test_a_decoder_raises_the_error_that_its_caller_handles(
     decode: Callable[[bytes], Any], errors: Any
 ) -> None:
     with pytest.raises(errors):
         decode(DEEP)
+
+
+def test_an_unknown_field_is_skipped_or_refused_however_deep_it_is() -> None:
+    order = b'[{"number": 1, "id": "a", "order": "probe", "new": %b}]'
+    assert wire.decode_orders(order % DEEP) == wire.decode_orders(order % b"0")
+    with pytest.raises(wire.UNREADABLE):
+        wire.decode_orders(order % (b"[" * 1_000_000))
 
 
 def test_deeply_nested_files_do_not_crash_their_readers(tmp_path: Path) -> None:
@@ -109,7 +111,7 @@ def test_a_witness_can_read_every_event_that_the_agent_accepts() -> None:
         return read_below(frames - 1, batch) if frames else decode_batch(batch)
 
     taken = 0
-    for depth in range(10, 1000, 10):
+    for depth in range(1, 1000):
         try:
             line = (
                 b'{"event": {"kind": "phase", "data": {"a": ' + b"[" * depth + b"]" * depth + b"}}}"
@@ -120,7 +122,7 @@ def test_a_witness_can_read_every_event_that_the_agent_accepts() -> None:
         assert event is not None
         batch = msgspec.msgpack.encode([Signal(t=1.0, kind="phase", data=event.data)])
         taken += len(read_below(100, batch))
-    assert taken > 10
+    assert taken == NESTING_MAX - 1  # `data` is a level
 
 
 @pytest.mark.parametrize("package", ["outrider", "collectors", "detectors", "alerts", "dashboards"])

@@ -74,7 +74,7 @@ class AtOnce(SqliteLedger):
         self._open()
 
     async def close(self) -> None:
-        for database in (self._database, self._lease_database):
+        for database in (self._loop_database, self._lease_database, self._database):
             if database is not None:
                 database.close()
 

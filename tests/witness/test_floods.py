@@ -16,6 +16,7 @@ from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api import server
 from detectors.witness.api.server import Access, HttpRoutes, Role, answer, serve
+from drills.harness.ports import free_port
 from outrider.config.site import Config
 from outrider.system.tls import server_context, verifying_context
 
@@ -72,8 +73,9 @@ async def listener(
         cert, key = signed(tmp_path, ca)
         tls = server_context(str(cert), str(key))
         client = verifying_context(str(ca))
-    runner = await serve(pages.application(1 << 20), "127.0.0.1", 0, tls, pages.connections)
-    yield Listener(pages, runner.addresses[0][1], client)
+    port = free_port()
+    runner = await serve(pages.application(1 << 20), "127.0.0.1", port, tls, pages.connections)
+    yield Listener(pages, port, client)
     await runner.cleanup()
 
 

@@ -213,7 +213,10 @@ class GuardedSite(web.BaseSite):
         connections: Connections,
         front: Front | None = None,
     ) -> None:
-        super().__init__(runner, ssl_context=tls, backlog=BACKLOG)
+        super().__init__(runner)
+        self._make_protocol = runner.server
+        self._tls = tls
+        self._listener: asyncio.Server | None = None
         self._front = front
         self._address = address
         self._port = port
@@ -222,21 +225,20 @@ class GuardedSite(web.BaseSite):
     @property
     def name(self) -> str:
         """The URL of the listener."""
-        scheme = "http" if self._ssl_context is None else "https"
+        scheme = "http" if self._tls is None else "https"
         return f"{scheme}://{self._address}:{self._port}"
 
     async def start(self) -> None:
         """Start to listen. Raises OSError."""
         await super().start()
-        make: Callable[[], asyncio.Protocol] | None = self._runner.server
-        assert make is not None
-        server = make
-        tls = self._ssl_context
+        assert self._make_protocol is not None
+        server: Callable[[], asyncio.Protocol] = self._make_protocol
+        tls = self._tls
 
         def guarded() -> asyncio.Protocol:
             return _Guarded(self._front(server) if self._front else server(), self._connections)
 
-        listener = self._server = await asyncio.get_running_loop().create_server(
+        listener = self._listener = await asyncio.get_running_loop().create_server(
             lambda: guarded() if tls is None else _Handshake(guarded, tls, self._connections),
             self._address,
             self._port,
@@ -244,7 +246,13 @@ class GuardedSite(web.BaseSite):
         )
         for sock in listener.sockets:  # asyncio has one number for both
             with sock.dup() as same:
-                same.listen(self._backlog)
+                same.listen(BACKLOG)
+
+    async def stop(self) -> None:
+        """Stop listening."""
+        if self._listener is not None:
+            self._listener.close()
+        await super().stop()
 
 
 class Role(StrEnum):
