@@ -19,7 +19,7 @@ from hypothesis.internal.conjecture import providers
 from drills.harness.etcd import EtcdCluster
 from drills.harness.processes import ChildProcesses, answers
 
-pytest_plugins = ["pytester", "support.suites", "support.time_limits"]
+pytest_plugins = ["pytester", "support.single_thread", "support.suites", "support.time_limits"]
 
 # How fast examples run depends on the machine, not on the code. A run has the same examples as the
 # one before, so that a failure comes from a change; HYPOTHESIS_PROFILE=explore tries new ones.

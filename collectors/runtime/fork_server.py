@@ -19,7 +19,6 @@ import selectors
 import signal
 import socket
 import struct
-import subprocess
 import sys
 import threading
 import time
@@ -192,11 +191,9 @@ def restart_fork_server() -> socket.socket:
     """Start a server as a new process, safe with threads. Return the agent's end."""
     ours, theirs = socket.socketpair()
     with theirs:
-        subprocess.Popen(
-            [*module_command("collectors.runtime.fork_server"), str(theirs.fileno())],
-            pass_fds=[theirs.fileno()],
-            stdin=subprocess.DEVNULL,
-        )
+        theirs.set_inheritable(True)
+        command = [*module_command("collectors.runtime.fork_server"), str(theirs.fileno())]
+        os.posix_spawn(command[0], command, os.environ)
     return ours
 
 

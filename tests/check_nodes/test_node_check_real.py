@@ -148,7 +148,7 @@ def test_a_node_that_reaches_no_majority_blames_nobody():
         (lambda: 1 // 0, 300, "ZeroDivisionError: "),
     ],
 )
-@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+@pytest.mark.forks
 def test_a_hang_a_crash_and_an_error_of_a_worker_are_results(monkeypatch, test, seconds, failure):
     from outrider.check_nodes.workers import run_in_worker
 

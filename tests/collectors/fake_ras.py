@@ -1,5 +1,6 @@
 """A server for NCCL RAS's protocol version 2 on a free port, with failure modes."""
 
+import contextlib
 import socket
 import threading
 from typing import Literal
@@ -74,4 +75,6 @@ class FakeRas:
         return True
 
     def close(self) -> None:
+        with contextlib.suppress(OSError):  # it is closed already
+            self._socket.shutdown(socket.SHUT_RDWR)  # ends `accept`
         self._socket.close()

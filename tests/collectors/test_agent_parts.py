@@ -449,9 +449,7 @@ def test_order_matches_by_job_rank_attempt_and_fence(tmp_path: Path) -> None:
 @pytest.mark.real
 @pytest.mark.parametrize("code", [0, 3, -9])
 def test_reads_exit_code_of_a_zombie(code: int) -> None:
-    pid = os.fork()
-    if pid == 0:
-        os.kill(os.getpid(), 9) if code < 0 else os._exit(code)
+    pid = os.posix_spawnp("sh", ["sh", "-c", "kill -9 $$" if code < 0 else f"exit {code}"], {})
     descriptor = open_pidfd(pid, 0)
     assert descriptor is not None
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)

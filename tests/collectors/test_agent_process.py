@@ -523,8 +523,9 @@ def test_serves_metrics(make_site: Callable[..., Site]) -> None:
     text = site.metrics()
     assert 'outrider_build_info{component="agent"' in text
     assert 'outrider_agent_heartbeats_total{node="n1"}' in text
-    with pytest.raises(urllib.error.HTTPError, match="404"):
+    with pytest.raises(urllib.error.HTTPError, match="404") as refusal:
         urllib.request.urlopen(f"http://127.0.0.1:{site.metrics_port}/")
+    refusal.value.close()
 
 
 @pytest.mark.slow
@@ -585,8 +586,9 @@ def test_metrics_beyond_loopback_need_a_viewer_token(make_site: Callable[..., Si
     site.start()
     site.witnesses[0].wait(lambda w: w.heartbeats)
     url = f"http://127.0.0.1:{site.metrics_port}/metrics"
-    with pytest.raises(urllib.error.HTTPError, match="401"):
+    with pytest.raises(urllib.error.HTTPError, match="401") as refusal:
         urllib.request.urlopen(url)
+    refusal.value.close()
     request = urllib.request.Request(
         url, headers={"Authorization": f"Bearer {(site.folder / 'viewer').read_text().strip()}"}
     )

@@ -43,6 +43,11 @@ from outrider.signals import KINDS, Signal
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")
 
 POINTS = {point.name: point for point in entry_points(group="outrider.collectors")}
+#: `storage` forks its probes, and so has a process without the threads of the fake servers.
+PROCESSES = [
+    pytest.param(sorted(POINTS.keys() - {"storage"}), id="others"),
+    pytest.param(["storage"], id="storage", marks=pytest.mark.forks),
+]
 #: The collectors' time-outs while a source hangs. Otherwise they only end a hang of the test.
 WAIT_SECONDS = 0.03
 LONG = 10 << 20
@@ -242,6 +247,9 @@ class Run:
     """One collector over time; each reading is checked against the contract."""
 
     def __init__(self, name: str, sources: Sources, state_name: str = "state") -> None:
+        if name == "storage":
+            sources.close()
+            until(lambda: len(os.listdir("/proc/self/task")) == 1)
         kind: type[Collector] = POINTS[name].load()
         state = sources.folder / state_name / name
         state.mkdir(parents=True, exist_ok=True)
@@ -290,16 +298,22 @@ def errors_in(outcomes: dict[str, Outcome | CollectorError]) -> dict[str, Collec
     return {name: found for name, found in outcomes.items() if isinstance(found, CollectorError)}
 
 
-@pytest.mark.slow(quick=["junk", "empty", "halves", "removed", "huge_numbers"])
+@pytest.mark.slow(
+    quick=[
+        "storage-removed",
+        *(f"others-{kind}" for kind in ("junk", "empty", "halves", "removed", "huge_numbers")),
+    ]
+)
 @pytest.mark.parametrize("break_sources", BREAKS, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("names", PROCESSES)
 def test_collectors_survive_and_recover_from_broken_sources(
-    break_sources: Break, sources: Sources
+    break_sources: Break, names: list[str], sources: Sources
 ) -> None:
-    runs = [Run(name, sources) for name in sorted(POINTS)]
+    runs = [Run(name, sources) for name in names]
     read_all(runs, 2)
     break_sources(sources)
     read_all(runs, 3)
-    started_late = [Run(name, sources, "late") for name in sorted(POINTS)]
+    started_late = [Run(name, sources, "late") for name in names]
     read_all(started_late, 2)
     sources.repair()
     errors = errors_in(read_all(runs, 3))
@@ -308,11 +322,12 @@ def test_collectors_survive_and_recover_from_broken_sources(
     assert not errors
 
 
+@pytest.mark.parametrize("names", PROCESSES)
 def test_wall_clock_steps_do_not_affect_readings(
-    sources: Sources, monkeypatch: pytest.MonkeyPatch
+    names: list[str], sources: Sources, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The clock steps by a day in both directions; only the clock's own series may change."""
-    runs = [Run(name, sources) for name in sorted(POINTS)]
+    runs = [Run(name, sources) for name in names]
     real = time.time
     kinds = []
     for step in (0.0, 86_400.0, -86_400.0, 0.0):
@@ -332,7 +347,13 @@ def test_a_hung_reading_is_reported_within_ten_seconds(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(POINTS))
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.forks] * (name == "storage"))
+        for name in sorted(POINTS)
+    ],
+)
 def test_broken_sources_leak_no_descriptors(name: str, sources: Sources) -> None:
     run = Run(name, sources)
     for _ in range(2):
@@ -351,8 +372,9 @@ def test_broken_sources_leak_no_descriptors(name: str, sources: Sources) -> None
     run.collector.close()
 
 
-def test_invalid_state_files_count_as_a_first_start(sources: Sources) -> None:
-    for name in sorted(POINTS):
+@pytest.mark.parametrize("names", PROCESSES)
+def test_invalid_state_files_count_as_a_first_start(names: list[str], sources: Sources) -> None:
+    for name in names:
         run = Run(name, sources)
         run.read()
         run.collector.close()

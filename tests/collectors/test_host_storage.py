@@ -131,6 +131,7 @@ def test_storage_is_not_supported_without_mounts(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
+@pytest.mark.forks
 def test_reports_working_mount_once_and_removes_probe_files(tmp_path: Path) -> None:
     target = tmp_path / "mount"
     target.mkdir()
@@ -147,6 +148,7 @@ def test_reports_working_mount_once_and_removes_probe_files(tmp_path: Path) -> N
 
 
 @pytest.mark.real
+@pytest.mark.forks
 def test_agents_with_the_same_pids_do_not_share_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +172,7 @@ def test_agents_with_the_same_pids_do_not_share_a_file(
 @pytest.mark.parametrize(
     ("blocks", "available", "error"), [(10**6, 6, "ENOSPC"), (10**6, 1000, None), (0, 0, None)]
 )
+@pytest.mark.forks
 def test_a_mount_with_room_for_little_more_than_the_probe_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks: int, available: int, error: str | None
 ) -> None:
@@ -181,6 +184,7 @@ def test_a_mount_with_room_for_little_more_than_the_probe_is_full(
     assert [signal.data["error"] for signal in outcome.signals] == [error]
 
 
+@pytest.mark.forks
 def test_missing_mount_is_an_error_with_its_errno(tmp_path: Path) -> None:
     probe = Storage(make_context(tmp_path, mounts=mounts(tmp_path / "gone")), CallTracker())
     outcome = probe.read(1.0)
@@ -194,6 +198,7 @@ def test_missing_mount_is_an_error_with_its_errno(tmp_path: Path) -> None:
     assert ("outrider_storage_probe_seconds", str(tmp_path / "gone")) not in samples(outcome)
 
 
+@pytest.mark.forks
 def test_a_pause_of_the_whole_machine_is_no_hung_mount(tmp_path: Path, monkeypatch) -> None:
     plain = storage_module.select.select
     later = SimpleNamespace(monotonic=lambda: time.monotonic() + 86_400)
@@ -210,6 +215,7 @@ def test_a_pause_of_the_whole_machine_is_no_hung_mount(tmp_path: Path, monkeypat
 
 
 @pytest.mark.real
+@pytest.mark.forks
 def test_reports_hung_mount_with_a_single_probe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

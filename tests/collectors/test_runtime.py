@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from importlib.metadata import EntryPoint
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import runtime_samples
@@ -31,7 +32,8 @@ class Bench:
         self.mood = folder / "mood"
         self.signals: list[Signal] = []
         self.failures: list[BaseException] = []
-        fork_server = restart_fork_server()
+        with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parent)):
+            fork_server = restart_fork_server()
         self.loop = EventLoop(self.failures.append)
         context = CollectorContext(
             node="n1", boot="b", state_dir=str(folder), section=CollectorsSection()

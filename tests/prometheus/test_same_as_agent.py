@@ -189,7 +189,13 @@ HISTORIES = {
 }
 
 
-@pytest.mark.parametrize("name", HISTORIES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.forks] * bool(hardware.mount))
+        for name, (hardware, _) in HISTORIES.items()
+    ],
+)
 def test_both_find_the_same_incidents(name: str, tmp_path: Path) -> None:
     hardware, fault = HISTORIES[name]
     node = Node(node="n1", nics=dict.fromkeys(hardware.named, "leaf"))
