@@ -1,29 +1,26 @@
-# `make drill` and `make test` do everything on a machine with Python 3.11 and make.
-# The torch package and pip's arguments for it can be set, for example:
-#   make drill TORCH="torch==2.13.0" TORCH_ARGS="--find-links /my/wheels"
-# Without TORCH_ARGS, pip may download a CUDA build of several GB.
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+# `make drill` and `make test` do everything on a machine with Python 3.15 and make.
+# pip takes the CUDA build of torch, which also runs without a GPU. For the smaller CPU build:
+#   make drill TORCH_ARGS="--index-url https://download.pytorch.org/whl/cpu"
+PYTHON ?= $(shell command -v python3.15 || command -v python3)
 VENV ?= .venv
-TORCH ?= torch==2.13.0
+TORCH ?= torch==2.16.0
 TORCH_ARGS ?=
 BIN := $(VENV)/bin
-CUDA_TORCH ?= torch==2.14.1
-CUDA_VENV ?= $(VENV)-cuda
-MEGATRON_ENV ?= $(VENV)-megatron
 FAULTS ?= all
 SEED ?= 7
 # Set in many container images. The drill and the tests start thousands of processes, and each would
 # compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: drill test test-slow test-all test-core test-pods test-cuda test-megatron record mutants check docs sbom bench sim grafana chart tools env env-dev env-cuda env-megatron requirements clean
+.PHONY: drill test test-slow test-all test-core test-pods test-cuda test-megatron record mutants check docs sbom bench sim grafana chart tools env env-dev requirements clean
 
 drill: env
 	$(BIN)/outrider drill --fault $(FAULTS) --seed $(SEED)
 
 # Three workers for two cores, because many tests wait. tests/support/suites.py forms the groups.
 PODS := tests/drills/test_pods_real.py
-PYTEST_WORKERS = $(BIN)/python -m pytest -n 3 --dist loadgroup --no-loadscope-reorder --ignore=$(PODS)
+MEGATRON := tests/megatron_pretrain
+PYTEST_WORKERS = $(BIN)/python -m pytest -n 3 --dist loadgroup --no-loadscope-reorder --ignore=$(PODS) --ignore=$(MEGATRON)
 test: env-dev
 	$(PYTEST_WORKERS) --suite quick
 
@@ -44,40 +41,15 @@ test-pods: env-dev
 	$(BIN)/python -m pytest $(PODS)
 
 # The CUDA build of torch over a stub of the CUDA runtime and NCCL. It needs g++ and uses no GPU.
-CUDA_STUB := $(CUDA_VENV)/stub/libcuda.so.1
-test-cuda: env-cuda
-	LD_PRELOAD=$(abspath $(CUDA_STUB)) $(CUDA_VENV)/bin/python -m pytest tests/accelerator
+CUDA_STUB := $(VENV)/stub/libcuda.so.1
+test-cuda: env-dev $(CUDA_STUB)
+	LD_PRELOAD=$(abspath $(CUDA_STUB)) $(BIN)/python -m pytest tests/accelerator
 
-env-cuda: $(CUDA_STUB)
+$(CUDA_STUB): $(addprefix tests/accelerator/cuda_stub/,build.sh device.h runtime.cpp libraries.cpp) $(VENV)/.torch
+	sh tests/accelerator/cuda_stub/build.sh $(BIN)/python $@
 
-$(CUDA_STUB): $(addprefix tests/accelerator/cuda_stub/,build.sh device.h runtime.cpp libraries.cpp) $(CUDA_VENV)/.installed
-	sh tests/accelerator/cuda_stub/build.sh $(CUDA_VENV)/bin/python $@
-
-# Only the modules that the tests import are compiled, when they do.
-$(CUDA_VENV)/.installed: requirements/drills.txt requirements/dev.txt pyproject.toml
-	@echo "Installing the CUDA build of $(CUDA_TORCH) in $(CUDA_VENV) (5.5 GB) .."
-	$(PYTHON) -m venv $(CUDA_VENV)
-	$(CUDA_VENV)/bin/pip install --disable-pip-version-check -q --no-compile "$(CUDA_TORCH)" -r requirements/drills.txt \
-	  $(shell grep -E '^(hypothesis|pytest|pytest-asyncio|pytest-timeout)==' requirements/dev.txt)
-	$(CUDA_VENV)/bin/pip install --disable-pip-version-check -q --no-deps -e .
-	@touch $@
-
-# Megatron's `pretrain()` needs Python 3.12. micromamba gets that, and a CPU build of torch for it.
-test-megatron: env-megatron
-	$(MEGATRON_ENV)/bin/python -m pytest tests/megatron_pretrain
-
-env-megatron: $(MEGATRON_ENV)/.installed
-
-$(MEGATRON_ENV)/.torch:
-	@echo "Installing Python 3.12 and torch in $(MEGATRON_ENV) (1.1 GB) .."
-	micromamba create -q -y --no-pyc -p $(abspath $(MEGATRON_ENV)) -c conda-forge python=3.12 pip 'pytorch=2.13=cpu_generic*' >/dev/null
-	@touch $@
-
-$(MEGATRON_ENV)/.installed: requirements/megatron.txt requirements/drills.txt requirements/dev.txt pyproject.toml $(MEGATRON_ENV)/.torch
-	$(MEGATRON_ENV)/bin/pip install --disable-pip-version-check -q --no-compile -r requirements/megatron.txt -r requirements/drills.txt \
-	  $(shell grep -E '^(hypothesis|pytest|pytest-asyncio|pytest-timeout|pyyaml)==' requirements/dev.txt)
-	$(MEGATRON_ENV)/bin/pip install --disable-pip-version-check -q --no-deps -e .
-	@touch $@
+test-megatron: env-dev
+	$(BIN)/python -m pytest $(MEGATRON)
 
 # Rewrite tests/recorded after an intended change of the core's decisions.
 record: env-dev
@@ -174,17 +146,17 @@ env: $(VENV)/.drills
 env-dev: $(VENV)/.dev
 
 $(VENV)/bin/python:
+	$(if $(shell $(PYTHON) -c 'import sys; print("" if sys.version_info < (3, 15) else 1)'),,$(error Outrider needs Python 3.15 or newer, and $(PYTHON) is older; set PYTHON=PATH))
 	@echo "Making the environment in $(VENV) with $(PYTHON) .."
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "make: $(PYTHON) is older than Python 3.11; set PYTHON=..." >&2; exit 2; }
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/.torch: | $(VENV)/bin/python
-	@echo "Installing $(TORCH) (about 200 MB for the CPU build; set TORCH and TORCH_ARGS to choose another) .."
+	@echo "Installing $(TORCH) (a download of 3 GB; the README says how to take the CPU build) .."
 	$(BIN)/pip install --disable-pip-version-check --progress-bar on --no-compile "$(TORCH)" $(TORCH_ARGS)
 	@touch $@
 
 # pip would compile on one core, and a quarter of its time would go to the packages' own tests and to
-# models that nothing here imports. Failures are ignored: torch has files for newer Pythons.
+# models that nothing here imports. Failures are ignored: some packages have templates.
 COMPILE = $(BIN)/python -m compileall -qq -j 0 -x 'site-packages/.*/tests/|/transformers/models/(?!auto/)' $(VENV)/lib || true
 
 # The file pins every package. Compiling them would take a quarter of the time, mostly for modules
@@ -201,7 +173,7 @@ $(VENV)/.drills: $(VENV)/.tools $(VENV)/.torch
 
 $(VENV)/.dev: requirements/dev.txt requirements/frameworks.txt $(VENV)/.drills
 	$(BIN)/pip install --disable-pip-version-check -q --no-compile -r requirements/dev.txt
-	$(BIN)/pip install --disable-pip-version-check -q --no-compile --no-deps --no-build-isolation -r requirements/frameworks.txt
+	$(BIN)/pip install --disable-pip-version-check -q --no-compile --no-deps -r requirements/frameworks.txt
 	@$(COMPILE)
 	@# Rewrites the tests' assertions, or each worker of the first run would.
 	-$(BIN)/python -m pytest --collect-only >/dev/null
@@ -210,13 +182,13 @@ $(VENV)/.dev: requirements/dev.txt requirements/frameworks.txt $(VENV)/.drills
 # Pin exact versions from the lower bounds in pyproject.toml; torch is installed separately.
 # The images get the versions that the tests run with.
 requirements: env-dev
-	$(BIN)/uv pip compile -q --no-header --no-annotate --no-emit-package torch --group dev --extra drills --extra dcgm --extra notify pyproject.toml -o requirements/dev.txt
-	sed -i -E '/^(nvidia|cuda|triton)/d' requirements/dev.txt  # torch's own, installed with it
+	$(BIN)/uv pip compile -q --no-header --no-annotate --upgrade --no-emit-package torch --group dev --extra drills --extra dcgm --extra notify pyproject.toml -o requirements/dev.txt
+	sed -i -E '/^(nvidia-[cn]|cuda|triton)/d' requirements/dev.txt  # torch's own, installed with it
 	$(BIN)/uv pip compile -q --no-header --no-annotate --group agent-image -c requirements/dev.txt -o requirements/agent.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate --extra notify pyproject.toml -c requirements/dev.txt -o requirements/witness.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate --extra drills --extra dcgm pyproject.toml -c requirements/dev.txt -o requirements/drills.txt
 	$(BIN)/uv pip compile -q --no-header --no-annotate --group mutants -c requirements/dev.txt -o requirements/mutants.txt
-	$(BIN)/uv pip compile -q --no-header --no-annotate --group grafana-build -o requirements/grafana.txt
+	$(BIN)/uv pip compile -q --no-header --no-annotate --upgrade --group grafana-build -o requirements/grafana.txt
 
 clean:
-	rm -rf $(VENV) $(VENV)-grafana $(CUDA_VENV) $(MEGATRON_ENV) out build dist
+	rm -rf $(VENV) $(VENV)-grafana out build dist

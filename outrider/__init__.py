@@ -3,7 +3,12 @@
 Importing this package needs the standard library only; `attach` imports torch.
 """
 
+import sys
 from typing import TYPE_CHECKING, Any
+
+# pip refuses an older Python, but a path or a shared folder may lead one here.
+if sys.version_info < (3, 15):  # noqa: UP036
+    raise ImportError("Outrider needs Python 3.15 or newer, and this is " + sys.version.split()[0])
 
 from outrider import moved_modules
 

@@ -798,6 +798,16 @@ class Incident(msgspec.Struct, kw_only=True):
         details: dict[str, Any] = {
             name: getattr(self.details, name) for name in IncidentDetails.__struct_fields__
         }
+        details |= {
+            "incarnation": self.incarnation,
+            "state": self.state,
+            "since": self.since,
+            "decisive": self.decisive,
+            "jobs": sorted(set(map(name_of, self.jobs))),
+            "job_keys": sorted(self.jobs) if any(map(id_of, self.jobs)) else None,
+            "dead_ranks": dead_ranks and {name_of(job): ranks for job, ranks in dead_ranks.items()},
+            "merged_into": self.merged_into,
+        }
         return IncidentChange(
             t=now,
             event=event,  # type: ignore[arg-type]
@@ -811,20 +821,7 @@ class Incident(msgspec.Struct, kw_only=True):
             votes=dict(self.votes),
             evidence=tuple(self.evidence),
             explanation=self.explanation,
-            details=ChangeDetails(
-                **details
-                | {
-                    "incarnation": self.incarnation,
-                    "state": self.state,
-                    "since": self.since,
-                    "decisive": self.decisive,
-                    "jobs": sorted(set(map(name_of, self.jobs))),
-                    "job_keys": sorted(self.jobs) if any(map(id_of, self.jobs)) else None,
-                    "dead_ranks": dead_ranks
-                    and {name_of(job): ranks for job, ranks in dead_ranks.items()},
-                    "merged_into": self.merged_into,
-                }
-            ),
+            details=ChangeDetails(**details),
         )
 
 

@@ -1,8 +1,12 @@
 """Rules for the source tree as a whole: imports, entry points and paths."""
 
+import ast
+import importlib
+import io
 import re
 import subprocess
 import sys
+import threading
 import tomllib
 from importlib.metadata import entry_points
 from pathlib import Path
@@ -104,3 +108,48 @@ def test_only_the_commit_of_a_release_may_upgrade_from_the_release_before() -> N
     assert last_release(released) == ("0.8.0", "0123abcd")
     with pytest.raises(ValueError, match=r"0\.9\.0"):
         last_release(f"## Unreleased\n\n{released}")
+
+
+def attributes_set_in(node: ast.AST) -> set[str]:
+    return {
+        target.attr
+        for target in ast.walk(node)
+        if isinstance(target, ast.Attribute)
+        and isinstance(target.ctx, ast.Store)
+        and ast.unparse(target.value) == "self"
+    }
+
+
+@pytest.mark.xdist_group("frameworks")
+@pytest.mark.filterwarnings("ignore")  # the frameworks warn when they are imported
+def test_no_class_sets_a_private_attribute_of_a_foreign_base() -> None:
+    """A release of Python or of a library may add one, as 3.14 added `Thread._context`."""
+    packages = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+    shared, bases = [], set()
+    for path in (path for package in packages for path in (ROOT / package).rglob("*.py")):
+        source = path.read_text()
+        if not re.search(r"^class \w+\((?!NamedTuple|Protocol|msgspec)", source, re.MULTILINE):
+            continue
+        for node in ast.parse(source).body:
+            if not (isinstance(node, ast.ClassDef) and node.bases):
+                continue
+            if not (own := {name for name in attributes_set_in(node) if name.startswith("_")}):
+                continue
+            module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+            for base in getattr(importlib.import_module(module), node.name).__mro__:
+                if base.__module__.split(".")[0] not in packages:
+                    bases.add(base)
+                    names = {*vars(base), *getattr(base, "__static_attributes__", ())}
+                    shared += [f"{module}.{node.name}.{name}" for name in own & names]
+    assert shared == []
+    assert io.RawIOBase in bases  # the search has found foreign bases
+    assert threading.Thread not in bases
+
+
+@pytest.mark.parametrize("version", [(3, 11, 2), (3, 14, 8)])
+def test_an_older_python_is_told_so_in_one_line(version: tuple[int, ...]) -> None:
+    source = (ROOT / "outrider/__init__.py").read_text()
+    ast.parse(source, feature_version=(3, 8))
+    code = f"import sys; sys.version_info = {version}; import outrider"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert done.stderr.splitlines()[-1].startswith("ImportError: Outrider needs Python 3.15")

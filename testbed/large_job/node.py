@@ -246,7 +246,7 @@ class LargeJobNode:
 
     def _on_line(self, line: bytes) -> JobDescription | None:
         """Handle a launcher's line, and return the job that it describes."""
-        message = decode_line(line, frames=0)
+        message = decode_line(line)
         if message.exit is not None:
             self._manager.on_exit_report(message.exit, 0)
         if not isinstance(message.job, JobDescription):

@@ -353,11 +353,10 @@ class Site:
         busy = np.sin((self.times - self.times[0]) / HOUR / (2 + load) + load) > -0.8
         match metric:
             case "GPU_TEMP":
-                return np.where(busy, 62, 31) + np.round(6 * noise)
+                return np.asarray(np.where(busy, 62, 31) + np.round(6 * noise), np.float64)
             case "POWER_USAGE":
-                return np.round(np.where(busy, 560 + 130 * noise, 70 + 5 * noise), 3).astype(
-                    np.float64
-                )
+                watts = np.where(busy, 560 + 130 * noise, 70 + 5 * noise)
+                return np.asarray(np.round(watts, 3), np.float64)
             case "GPU_UTIL":
                 return np.where(busy, 100 - np.round(6 * noise), 0)
             case "SM_CLOCK":

@@ -61,6 +61,10 @@ def released(tmp_path, limits):
     assert f'__version__ = "{version}"' in source, f"{commit} is not release {version}"
     source = source.replace(f'"{version}"', f'"{version}+released"')
     (folder / "outrider/__init__.py").write_text(source)
+    # Its SDK names an attribute as `threading.Thread` of this Python does. Its users have an older.
+    for name in ("side_thread.py", "save/archiver.py"):
+        path = folder / "outrider/sdk" / name
+        path.write_text(path.read_text().replace("self._context", "self._rank_context"))
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     about = folder / f"outrider-{version}.dist-info"
     about.mkdir()
