@@ -20,6 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Literal
 
+from outrider.errors import OutriderError
+
 from detectors.ledger import statements
 from detectors.ledger.protocol import (
     Audit,
@@ -80,7 +82,11 @@ class SqliteLedger:
         self.clock = LedgerClock()
 
     async def open(self) -> None:
-        await self._run(self._open)
+        try:
+            await self._run(self._open)
+        except OutriderError:
+            await self.close()
+            raise
         self._watch()
 
     async def close(self) -> None:
