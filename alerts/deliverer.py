@@ -62,9 +62,9 @@ from outrider.config.site import Config, SiteSection, read_config, site_policy
 from outrider.config.witness import WitnessSection
 from outrider.incidents import ResultDetail
 from outrider.incidents.alerts import ALERT_CHANGED
+from outrider.metrics import METRICS
 from outrider.model.fleet import leaf_of
 from outrider.model.job_keys import job_key
-from outrider.model.metrics import METRICS
 from outrider.model.node_conditions import Removal
 from outrider.protocol.wire import UNREADABLE
 

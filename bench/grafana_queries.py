@@ -27,7 +27,7 @@ from alerts.rules.yaml import dump
 from collectors.agent.base.metrics import MetricsExposition, metric_family
 from dashboards.grafana.shipped import dashboards
 from outrider.config.alerts import AlertsConfig
-from outrider.model.metrics import AGENT_METRICS
+from outrider.metrics import AGENT_METRICS
 
 PAGES, PROMETHEUS = 29470, 29471
 POINTS = 360

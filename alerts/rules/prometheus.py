@@ -25,7 +25,7 @@ from outrider.catalogue import FAULTS, FaultClass
 from outrider.catalogue.own_alerts import OWN_ALERTS
 from outrider.config.alerts import AlertsConfig
 from outrider.config.site import SiteSection
-from outrider.model.metrics import ALERT_LABELS, TENANT_LABELS
+from outrider.metrics import ALERT_LABELS, TENANT_LABELS
 
 #: How long an incident of severity `info` must be open. No one is notified of it directly.
 INFO_FOR: Final = "5m"

@@ -42,7 +42,7 @@ def event_increase(selector: str, window: str) -> str:
 
 _PORTS: Final = f'counter=~"{PORT_ERRORS}|{PORT_RETRIES}|{PORT_WAITS}"'
 
-#: Name, expression; over metrics of `outrider.model.metrics` and `up`. Evaluated at every interval:
+#: Name, expression; over metrics of `outrider.metrics` and `up`. Evaluated at every interval:
 #: they have few series, or operators wait for them.
 RECORDING: Final[tuple[tuple[str, str], ...]] = (
     (

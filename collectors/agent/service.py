@@ -43,8 +43,8 @@ from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
 from outrider.config.witness import WitnessSection
+from outrider.metrics import METRICS
 from outrider.model.job_keys import job_key
-from outrider.model.metrics import METRICS
 from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import Order

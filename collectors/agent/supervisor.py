@@ -45,8 +45,8 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
+from outrider.metrics import METRICS
 from outrider.model.coverage import CollectorCondition
-from outrider.model.metrics import METRICS
 from outrider.signals import Signal
 
 #: Samples leave `/metrics` when they are older than this many intervals, but at least

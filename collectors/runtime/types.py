@@ -30,7 +30,7 @@ class CollectorError(Exception):
 class MetricSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One value for `/metrics`.
 
-    `name` is listed in `outrider.model.metrics`; label values are bounded in number.
+    `name` is listed in `outrider.metrics`; label values are bounded in number.
     """
 
     name: str

@@ -1,1 +1,1 @@
-"""What all parts speak of: the fleet, keys, states, metrics and the rules of recovery."""
+"""What all parts speak of: the fleet, keys, states and the rules of recovery."""

@@ -16,7 +16,7 @@ from drills.harness.ports import free_port
 from outrider.base.errors import InputError
 from outrider.config.alerts import AlertsConfig
 from outrider.incidents import ResultDetail
-from outrider.model.metrics import METRICS
+from outrider.metrics import METRICS
 from testbed.deliveries import Leader, row
 
 

@@ -19,7 +19,7 @@ from alerts.targets import alertmanager
 from outrider.catalogue import FAULTS
 from outrider.catalogue.own_alerts import OWN_ALERTS
 from outrider.config.alerts import AlertsConfig, Receiver
-from outrider.model.metrics import METRICS
+from outrider.metrics import METRICS
 
 SETTINGS = AlertsConfig(
     receivers=(

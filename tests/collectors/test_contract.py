@@ -37,7 +37,7 @@ from collectors.runtime.types import (
 )
 from drills.harness.emulated_node import EmulatedNode
 from outrider.config.collectors import CollectorsSection, LogEntry, MountEntry
-from outrider.model.metrics import METRICS
+from outrider.metrics import METRICS
 from outrider.signals import KINDS, Signal
 
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")

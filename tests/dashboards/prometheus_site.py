@@ -48,8 +48,8 @@ from outrider.incidents import (
     RerunVerdict,
     State,
 )
+from outrider.metrics import AGENT_METRICS
 from outrider.model.fleet import Fleet, Node
-from outrider.model.metrics import AGENT_METRICS
 from outrider.model.refusals import parse_refusal
 from outrider.signals import Signal, Subject
 from testbed.prometheus_history.site import HOUR, Site

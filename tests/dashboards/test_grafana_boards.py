@@ -17,7 +17,7 @@ from dashboards.grafana.shipped import (
     source_hash,
 )
 from outrider.config.alerts import AlertsConfig
-from outrider.model.metrics import METRICS
+from outrider.metrics import METRICS
 
 ROOT = Path(__file__).parents[2]
 BUILDER = ROOT / ".venv-grafana" / "bin" / "python"

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from outrider.cli.explain.reference import all_commands, man, reference_documents
 from outrider.cli.shell import find_entry_points
 from outrider.config.site import read_config, section_types
-from outrider.model.metrics import METRICS
+from outrider.metrics import METRICS
 from outrider.own_packages import PACKAGES
 
 ROOT = Path(__file__).parents[2]

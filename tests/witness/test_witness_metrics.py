@@ -11,8 +11,8 @@ from detectors.witness.status.metrics import DecisionCounts, fleet_state, open_i
 from detectors.witness.status.node_states import NodeStates
 from outrider.config.policy import Policy
 from outrider.incidents import Action, NodeTarget, State
+from outrider.metrics import INCIDENT_LABELS
 from outrider.model.fleet import Fleet, Node
-from outrider.model.metrics import INCIDENT_LABELS
 from outrider.model.refusals import parse_refusal
 from outrider.signals import Subject
 

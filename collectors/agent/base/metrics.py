@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple
 
-from outrider.model.metrics import METRICS
+from outrider.metrics import METRICS
 
 _NOT_FINITE = {"nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}
 
@@ -25,7 +25,7 @@ class MetricFamily(NamedTuple):
 
 
 def metric_family(name: str, samples: list[tuple[dict[str, str], float]]) -> MetricFamily:
-    """Return the family of a metric that `outrider.model.metrics` lists."""
+    """Return the family of a metric that `outrider.metrics` lists."""
     entry = METRICS[name]
     if entry.type == "counter":
         return MetricFamily(name.removesuffix("_total"), "counter", entry.help, samples)

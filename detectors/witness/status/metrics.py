@@ -28,10 +28,10 @@ from outrider.incidents import (
     IncidentChange,
 )
 from outrider.incidents.alerts import IncidentAlert
+from outrider.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS, TENANT_LABELS
 from outrider.model.coverage import KINDS, Coverage
 from outrider.model.fleet import Fleet, leaf_of
 from outrider.model.job_keys import job_key
-from outrider.model.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS, TENANT_LABELS
 from outrider.model.refusals import ActionRefusal
 from outrider.model.restart_phases import RestartPhases
 from outrider.model.site_health import HEALTH_STATES, HealthCheck, SiteHealth

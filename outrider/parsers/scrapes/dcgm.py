@@ -1,7 +1,7 @@
 """Map the GPU metric names of dcgm-exporter and of Outrider's agent to common names.
 
 Sources: dcgm-exporter's counters files, DCGM's field identifiers, NVML's clocks event reasons,
-`outrider.model.metrics`. `DCGM_FI_DEV_XID_ERRORS` holds the last code that was seen and keeps it:
+`outrider.metrics`. `DCGM_FI_DEV_XID_ERRORS` holds the last code that was seen and keeps it:
 it is a state of the exporter, not an event.
 """
 

@@ -4,7 +4,7 @@ The exporters are node_exporter and Outrider's agent. `raw_lane` counts errors b
 which are normal on a fast link. Sources: node_exporter's collectors `infiniband`, `ethtool`,
 `netdev`, `netclass`, `pcidevice`, `edac`, `filesystem`, `meminfo`, `vmstat`, `boottime`; Linux
 `Documentation/ABI/stable/sysfs-class-infiniband`; mlx5 ethtool counters; the `hw_counters` of
-mlx5, bnxt_re and EFA; `outrider.model.metrics`.
+mlx5, bnxt_re and EFA; `outrider.metrics`.
 """
 
 import errno

@@ -86,7 +86,7 @@ def test_exporters_share_the_names_of_measures() -> None:
 
 
 def test_every_gpu_series_of_the_agent_is_known() -> None:
-    from outrider.model.metrics import AGENT_METRICS
+    from outrider.metrics import AGENT_METRICS
 
     unread = {
         name

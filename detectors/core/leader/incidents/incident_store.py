@@ -40,7 +40,7 @@ from outrider.incidents import (
     vote_key,
     with_job_name,
 )
-from outrider.model.metrics import TENANT_LABELS
+from outrider.metrics import TENANT_LABELS
 from outrider.signals import NO_SERIES, Subject
 
 #: Ids of dropped incidents remembered: a fault that returns needs a new id, or no one is notified.
