@@ -158,7 +158,7 @@ $(VENV)/.torch: | $(VENV)/bin/python
 
 # pip would compile on one core, and a quarter of its time would go to the packages' own tests and to
 # models that nothing here imports. Failures are ignored: some packages have templates.
-COMPILE = $(BIN)/python -m compileall -qq -j 0 -x 'site-packages/.*/tests/|/transformers/models/(?!auto/)' $(VENV)/lib || true
+COMPILE = $(BIN)/python -W ignore::SyntaxWarning -m compileall -qq -j 0 -x 'site-packages/.*/tests/|/transformers/models/(?!auto/)' $(VENV)/lib || true
 
 # The file pins every package. Compiling them would take a quarter of the time, mostly for modules
 # that are never imported; it is left to `env`.

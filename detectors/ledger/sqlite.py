@@ -20,8 +20,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Literal
 
-from outrider.errors import OutriderError
-
 from detectors.ledger import statements
 from detectors.ledger.protocol import (
     Audit,
@@ -41,6 +39,7 @@ from detectors.ledger.protocol import (
     wait_and_clear,
 )
 from detectors.ledger.statements import keep_time, prepare
+from outrider.base.errors import OutriderError
 from outrider.base.system.clock import next_multiple
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
