@@ -39,6 +39,7 @@ from detectors.ledger.protocol import (
     wait_and_clear,
 )
 from detectors.ledger.statements import keep_time, prepare
+from outrider.base.errors import OutriderError
 from outrider.base.system.clock import next_multiple
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
@@ -80,7 +81,11 @@ class SqliteLedger:
         self.clock = LedgerClock()
 
     async def open(self) -> None:
-        await self._run(self._open)
+        try:
+            await self._run(self._open)
+        except OutriderError:
+            await self.close()
+            raise
         self._watch()
 
     async def close(self) -> None:

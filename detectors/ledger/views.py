@@ -12,7 +12,6 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from detectors.core.leader.council_state import NewestRestart, NodeCheck
-from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.scheduler_view import JobObject, ListedJob
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
@@ -32,6 +31,7 @@ from outrider.incidents.alerts import IncidentAlert
 from outrider.model.coverage import Coverage
 from outrider.model.job_keys import by_key, job_key, may_be_same, name_of
 from outrider.model.node_conditions import NodeCondition, Removal, ServiceState, node_advice
+from outrider.model.recovery.restart_budget import FailureCount
 from outrider.model.refusals import ActionRefusal, parse_refusal
 from outrider.model.restart_phases import RestartPhases
 from outrider.model.site_health import SiteHealth

@@ -23,7 +23,7 @@ from drills.chaos.story import FAULTS, Kind, Violation
 from outrider.base.rank_environment import first_attempt_in
 from outrider.config.alerts import AlertsConfig
 from outrider.incidents import Turn
-from outrider.launcher.coordinator import ORDER_OF_NODES_SECONDS
+from outrider.launcher.slot_placement import ORDER_OF_NODES_SECONDS
 from outrider.model.job_keys import job_key
 
 TRAINS_AGAIN: Final = "trains again"

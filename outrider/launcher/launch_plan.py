@@ -18,7 +18,7 @@ from outrider.base.errors import InputError
 from outrider.base.hostlist import expand
 from outrider.base.rank_environment import OWNER_VARIABLES, number_of, start_of_attempt
 from outrider.base.system.site_commands import scontrol
-from outrider.launcher.coordinator import JobPlan
+from outrider.launcher.job_plan import JobPlan
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.launcher.messages import Preflight
 from outrider.launcher.parent_job import PARENT_VARIABLE, parent_name

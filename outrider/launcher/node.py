@@ -5,7 +5,6 @@ Ranks are children of the `supervisor`, so a launcher that hangs does not hold t
 
 import asyncio
 import contextlib
-import json
 import os
 import signal
 import sys
@@ -16,6 +15,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final, assert_never
 
+import msgspec
 from msgspec.structs import replace
 
 from outrider.base.system.linux import free_ports
@@ -25,19 +25,14 @@ from outrider.launcher.agent_link import AgentLink, exit_line
 from outrider.launcher.awake_clock import AwakeClock
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.code_changes import CodeWatch
-from outrider.launcher.coordinator import SILENCE_LIMIT_SECONDS, WRITING_SECONDS_MAX
-from outrider.launcher.coordinator_link import (
-    PING_SECONDS,
-    SILENT_SECONDS,
-    TICK_SECONDS,
-    CoordinatorLink,
-    LauncherError,
-)
+from outrider.launcher.coordinator import WRITING_SECONDS_MAX
+from outrider.launcher.coordinator_link import CoordinatorLink
 from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.hang_sources import HangSources
 from outrider.launcher.hung_ranks import describe_hang
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.launch_plan import LaunchOptions
+from outrider.launcher.membership import SILENCE_LIMIT_SECONDS
 from outrider.launcher.messages import (
     Checkpoints,
     Ended,
@@ -64,7 +59,9 @@ from outrider.launcher.standby_pool import StandbyPool
 from outrider.launcher.start_observer import StartObserver
 from outrider.launcher.supervisor_link import SupervisorLink
 from outrider.launcher.threads import in_thread
+from outrider.launcher.transport import PING_SECONDS, SILENT_SECONDS, TICK_SECONDS, LauncherError
 from outrider.model import timeout_order
+from outrider.protocol.lost_ranks import WRITER_COMMAND, LostRanks, WrittenSnapshot
 from outrider.protocol.start_times import Mark
 from outrider.snapshots.layout import job_folder
 
@@ -254,7 +251,7 @@ class Launcher:
                 job=options.plan.job,
                 node=self._node,
                 address=options.address,
-                port=self._link.port,
+                port=self._link.state.port,
                 ranks=options.ranks,
                 master_port=free_ports(1)[0],
                 node_rank=options.node_rank,
@@ -275,8 +272,10 @@ class Launcher:
         for local_rank, rank in self._ranks.items():
             if rank.code is not None and not self._stopping:
                 self._report_exit(local_rank, rank)
-        if self._link.order is not None:
-            self._link.send(self._link.order)  # it may have gone to a coordinator that was lost
+        if self._link.state.order is not None:
+            self._link.send(
+                self._link.state.order
+            )  # it may have gone to a coordinator that was lost
 
     def _make_ping(self) -> Ping:
         return Ping(
@@ -287,6 +286,7 @@ class Launcher:
             held=self._agent is not None and self._agent.is_held(self._attempt),
             released_fence=self._agent.released_fence if self._agent else 0,
             fast_attempt=self._fast_attempt,
+            steps=self._memory.steps(),
         )
 
     def _checkpoints(self) -> Checkpoints | None:
@@ -371,7 +371,7 @@ class Launcher:
     def _prepare_standbys(self, records: list[ImportRecord]) -> None:
         self._expects_steps |= any(record.has_stepped for record in records)
         self._standbys.learn(records)
-        if not self._link.over:
+        if not self._link.state.is_over:
             self._standbys.prepare()
 
     async def _watch_standbys(self) -> None:
@@ -571,7 +571,7 @@ class Launcher:
 
     async def _finish(self, finish: Finish) -> None:
         """End the ranks that still run, and this launcher."""
-        self._link.over = True
+        self._link.state.is_over = True
         self._stopping = True
         self._memory.announce_failure(finish.rank)
         await self._end_ranks(signal.SIGTERM, self._options.plan.grace_seconds)
@@ -694,7 +694,7 @@ class Launcher:
             return
         self._leaving = number
         self._memory.announce_failure(-1)  # its copies end with it
-        self._link.over = True
+        self._link.state.is_over = True
         passed_on = signal.SIGINT if number == signal.SIGINT else signal.SIGTERM
         asked_ns = time.monotonic_ns()
         ending = self._end_ranks(passed_on, self._options.plan.grace_seconds)
@@ -721,15 +721,15 @@ class Launcher:
             and self._memory.notes(local_rank).writing_ns < asked_ns
             for local_rank, rank in ranks.items()
         ):
-            arguments = {
-                "copies": [(ranks[local].rank, path) for local, path in paths.items() if path],
-                "root": str(root),
-                "job": self._options.plan.job,
-                "world": start.world,
-                "attempt": start.attempt,
-                "fence": start.fence,
-            }
-            if result := await _write_copies(arguments, self._link.clock):
+            lost = LostRanks(
+                copies=tuple((ranks[local].rank, path) for local, path in paths.items() if path),
+                root=str(root),
+                job=self._options.plan.job,
+                world=start.world,
+                fence=start.fence,
+                attempt=start.attempt,
+            )
+            if result := await _write_copies(lost, self._link.clock):
                 self._log(f"a rank has not saved its state: {result}")
 
 
@@ -761,27 +761,32 @@ async def _inspect(files: tuple[Path, Path]) -> list[str]:
     return found
 
 
-async def _write_copies(arguments: dict[str, object], clock: AwakeClock) -> str:
-    """Run `outrider.sdk.save.stopped_node` while it makes progress; return its result."""
-    words = [sys.executable, "-P", "-m", "outrider.sdk.save.stopped_node", json.dumps(arguments)]
+async def _write_copies(lost: LostRanks, clock: AwakeClock) -> str:
+    """Run `outrider.snapshots.lost_ranks` while it makes progress; return its result in words."""
     try:
         process = await asyncio.create_subprocess_exec(
-            *words,
-            stdin=asyncio.subprocess.DEVNULL,
+            *WRITER_COMMAND,
+            stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             start_new_session=True,  # schedulers repeat their SIGTERM
         )
     except OSError as error:
         return f"its copies cannot be written: {error}"
-    assert process.stdout is not None
-    result = ""
+    assert process.stdin is not None and process.stdout is not None
+    process.stdin.write(lost.encode())
+    process.stdin.close()
+    result = b""
     try:
         while line := await clock.wait_for(process.stdout.readline(), NO_PROGRESS_SECONDS):
-            result = line.decode(errors="replace").strip()
-        await process.wait()
+            result = line.strip()
+        if await process.wait():
+            return "no snapshot is complete with this node's copies yet"
     except TimeoutError:
         return "the writing of its copies makes no progress"
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
-    return result
+    if not result:
+        return ""
+    written = msgspec.json.decode(result, type=WrittenSnapshot)
+    return f"step {written.step} is saved from this node's copies"

@@ -20,7 +20,6 @@ from urllib.parse import quote
 
 import msgspec
 
-from collectors.agent.base.copy_budget import MemoryUse, unused_claims, use_of, why_over_budget
 from collectors.agent.base.removed_areas import RemovedAreas, open_rank_file
 from collectors.runtime.files import list_folder, replace_file
 from outrider.base.system.host_memory import free_bytes
@@ -29,6 +28,7 @@ from outrider.model.job_keys import job_key
 from outrider.protocol import area, cells, progress_page
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import JobOwner
+from outrider.snapshots.copy_budget import MemoryUse, unused_claims, use_of, why_over_budget
 
 #: Bound against a runaway program; more than any node has. One user gets at most half, the next one
 #: half of the rest.

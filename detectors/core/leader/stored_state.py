@@ -20,7 +20,6 @@ from detectors.core.leader.council_state import (
     NewestRestart,
     OrderedAction,
 )
-from detectors.core.leader.crash_loops import FailureCount
 from outrider.base.json_types import JsonObject
 from outrider.incidents import (
     CONFIRMED,
@@ -32,6 +31,7 @@ from outrider.incidents import (
 from outrider.model.formats import check_format
 from outrider.model.job_keys import by_key, job_key
 from outrider.model.recovery.failure_record import FailureRecord
+from outrider.model.recovery.restart_budget import FailureCount
 from outrider.model.refusals import NEEDS_APPROVAL, ActionRefusal, RefusalKind, parse_refusal
 
 
