@@ -62,7 +62,7 @@ def test_no_example_of_a_known_message_is_changed() -> None:
 
 def test_only_secret_variables_count() -> None:
     secrets = {"HF_TOKEN": "a" * 8, "PGPASSWORD": "b" * 8, "OPENAI_KEY": "c" * 20}
-    others = {"TEXT_KEY": "input_ids", "PWD": "/home/ann/llm", "DB_PASS": "x", "TOKENS": "1" * 9}
+    others = {"TEXT_KEY": "input_ids", "PWD": "/srv/llm/run", "DB_PASS": "x", "TOKENS": "1" * 9}
     assert secret_values(secrets | others) == tuple(secrets.values())
 
 

@@ -295,6 +295,7 @@ def _read_policy(path: Path | None, site: Path | None) -> Policy:
     where = ("policy",) if "policy" in table else ()
     table = table.get("policy", table)
     section = load_struct(table, PolicySection, str(path), text, where)
+    section = msgspec.structs.replace(section, notify=section.notify is not False)
     return Policy(**msgspec.structs.asdict(section), written_keys=frozenset(table))
 
 

@@ -67,6 +67,7 @@ heartbeat_key_file = "to/it"
 agent_token_file = "to/it"
 operator_token_file = "to/it"
 viewer_token_file = "to/it"
+metrics_token_file = "to/it"
 [snapshots]
 root = "to/it"
 [witness]
