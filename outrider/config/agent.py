@@ -43,8 +43,8 @@ class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     closed_port: int = 9479
     #: TCP port at the node's address that receives copies of ranks' states from another node of the
     #: job, if no other node holds these (FSDP2, tensor parallelism). It also hands a failed rank's
-    #: copy to a job that has left the node. The copies are not encrypted. 0: copies stay on the
-    #: rank's node, and are lost with it. Range: 0 to 65535.
+    #: copy to a job that has left the node. 0: copies stay on the rank's node, and are lost with
+    #: it. Range: 0 to 65535.
     copies_port: int = 9472
     #: Number of nodes to which each copy is sent. With 2, a job's last step survives the loss of
     #: any two of its nodes, at the cost of twice the traffic and twice the memory for other nodes'
