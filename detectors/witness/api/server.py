@@ -78,7 +78,7 @@ TLS_BUFFER_BYTES: Final = 8 << 10
 
 def use_small_tls_buffers() -> None:
     """Set the read buffer of this process's TLS connections; asyncio has no argument for it."""
-    asyncio.sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES  # type: ignore[misc]
+    asyncio.sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES
 
 
 class Connections:
