@@ -157,3 +157,9 @@ class Heard:
 
     def warning(self, event: str, **fields: Any) -> None:
         self.lines.append(f"{event} {fields}")
+
+
+def port_of(runner) -> int:
+    """Return the port on which `detectors.witness.api.server.serve` listens."""
+    (site,) = runner.sites
+    return site.port

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import web
-from tls_files import authority, openssl, signed
+from tls_files import authority, openssl, port_of, signed
 
 from alerts.schedulers.witness_client import SignalSender
 from collectors.agent.uplink.spool import Spool
@@ -70,7 +70,7 @@ async def serve(tmp_path: Path) -> AsyncIterator[Callable]:
                 witness.application(), "127.0.0.1", port_wanted, server_context(str(cert), str(key))
             )
         )
-        port = runners[-1].addresses[0][1]
+        port = port_of(runners[-1])
         for name in ("agent", "viewer"):
             write_secret(tmp_path / name)
         site = tmp_path / "site.toml"
@@ -215,7 +215,7 @@ async def test_token_is_not_sent_to_proxy_or_redirect(
     async def elsewhere(_: web.Request) -> web.Response:
         return web.Response(
             status=302,
-            headers={"Location": f"http://127.0.0.1:{stranger.addresses[0][1]}/v1/status"},
+            headers={"Location": f"http://127.0.0.1:{port_of(stranger)}/v1/status"},
         )
 
     app, away = web.Application(), web.Application()
@@ -224,11 +224,11 @@ async def test_token_is_not_sent_to_proxy_or_redirect(
     away.router.add_get("/v1/orders", elsewhere)
     stranger = await server.serve(app, "127.0.0.1", 0)
     witness = await server.serve(away, "127.0.0.1", 0)
-    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{stranger.addresses[0][1]}")
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{port_of(stranger)}")
     monkeypatch.delenv("no_proxy", raising=False)
     write_secret(tmp_path / "viewer")
     site = tmp_path / "site.toml"
-    port = witness.addresses[0][1]
+    port = port_of(witness)
     site.write_text(
         f'[[witness.members]]\nname = "w1"\nhttp_port = {port}\nheartbeat_port = 9\n'
         f'[security]\nviewer_token_file = "{tmp_path}/viewer"\n'
@@ -258,7 +258,7 @@ async def test_reports_tls_mismatch_in_one_line(
             lines = [line for line in text.splitlines() if not line.startswith("tls_")]
         else:
             lines = [
-                line.replace(str(member.http_port), str(plain.addresses[0][1]))
+                line.replace(str(member.http_port), str(port_of(plain)))
                 for line in text.splitlines()
             ]
         (tmp_path / "other.toml").write_text("\n".join(lines))

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from outrider.config.witness import Member
-from outrider.witness_client import WitnessClient
+from outrider.witness_client import REQUEST_ERRORS, WitnessClient
 
 
 def get(answer: bytes) -> bytes | None:
@@ -31,9 +31,10 @@ def get(answer: bytes) -> bytes | None:
             server.join()
 
 
-def test_an_answer_up_to_the_limit_is_returned_and_an_unknown_route_is_none():
+def test_an_answer_up_to_the_limit_is_returned_and_an_unknown_route_is_an_error():
     assert get(b"200 OK\r\nContent-Length: 4\r\n\r\n1234") == b"1234"
-    assert get(b"404 Not Found\r\nContent-Length: 0\r\n\r\n") is None
+    with pytest.raises(REQUEST_ERRORS, match="404"):
+        get(b"404 Not Found\r\nContent-Length: 0\r\n\r\n")
 
 
 @pytest.mark.parametrize(

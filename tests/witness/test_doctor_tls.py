@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from aiohttp import web
-from tls_files import authority, signed
+from tls_files import authority, port_of, signed
 
 from detectors.witness.api import server
 from outrider.base.system.tls import server_context
@@ -66,7 +66,7 @@ async def listen() -> AsyncIterator[Callable]:
                 web.Application(), "127.0.0.1", 0, server_context(str(cert), str(key))
             )
         )
-        port: int = runners[-1].addresses[0][1]
+        port: int = port_of(runners[-1])
         return port
 
     yield start

@@ -219,14 +219,14 @@ class GuardedSite(web.BaseSite):
         self._listener: asyncio.Server | None = None
         self._front = front
         self._address = address
-        self._port = port
+        self.port = port
         self._connections = connections
 
     @property
     def name(self) -> str:
         """The URL of the listener."""
         scheme = "http" if self._tls is None else "https"
-        return f"{scheme}://{self._address}:{self._port}"
+        return f"{scheme}://{self._address}:{self.port}"
 
     async def start(self) -> None:
         """Start to listen. Raises OSError."""
@@ -241,9 +241,10 @@ class GuardedSite(web.BaseSite):
         listener = self._listener = await asyncio.get_running_loop().create_server(
             lambda: guarded() if tls is None else _Handshake(guarded, tls, self._connections),
             self._address,
-            self._port,
+            self.port,
             backlog=ACCEPTS_PER_ITERATION,
         )
+        self.port = listener.sockets[0].getsockname()[1]
         for sock in listener.sockets:  # asyncio has one number for both
             with sock.dup() as same:
                 same.listen(BACKLOG)
