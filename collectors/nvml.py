@@ -398,7 +398,7 @@ class Nvml(Collector):
         self._links_down: dict[int, tuple[int, list[int]]] = {}
         self._read_at = float("-inf")
         self._samples: list[MetricSample] = []
-        self._users = GpuUsers()
+        self._users = GpuUsers(context.section.proc_root)
         self._witnesses_lost = 0
 
     def on_update(self, update: RankUpdate) -> None:

@@ -31,6 +31,7 @@ from collectors.runtime.process_tree import (
     ProcessTree,
     RankProcess,
     identify_rank,
+    parse_stat,
     with_pod_job,
 )
 from collectors.runtime.types import (
@@ -153,19 +154,6 @@ class _Exit:
     t: float
     ticks: int
     parent: int
-
-
-def parse_stat(text: str) -> tuple[str, str, int, int] | None:
-    """Parse /proc/PID/stat: (command, state letter, parent, start in clock ticks since boot).
-
-    The command may contain blanks and parentheses.
-    """
-    try:
-        end = text.rindex(")")
-        fields = text[end + 2 :].split(None, 20)
-        return text[:end].partition("(")[2], fields[0], int(fields[1]), int(fields[19])
-    except ValueError, IndexError:
-        return None
 
 
 def parse_environment(text: str) -> dict[str, str]:

@@ -1,18 +1,26 @@
-"""Join the ranks of a node with the driver's list of processes on each GPU. No I/O."""
+"""Join the ranks of a node with the driver's list of processes on each GPU."""
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Final
 
+from collectors.runtime.files import read_text
+from collectors.runtime.process_tree import parse_stat
 from collectors.runtime.types import RankUpdate
 from outrider.model.job_keys import id_of, job_key, name_of
+
+#: Reused pids may form a loop.
+_ANCESTORS_MAX: Final = 32
 
 
 class GpuUsers:
     """Which job uses which GPUs. A GPU that no longer answers keeps its last list."""
 
-    def __init__(self) -> None:
+    def __init__(self, proc_root: str = "/proc") -> None:
+        self._proc_root = proc_root
         #: Job -> each rank with its pid, and with the UUID that it has named itself, if any.
         self._ranks: dict[str, list[tuple[int, int, str]]] = {}
-        #: UUID -> pid -> bytes of that GPU's memory.
+        #: UUID -> pid -> bytes of that GPU's memory, with those of the processes below it.
         self._processes: dict[str, Mapping[int, int]] = {}
 
     def set_ranks(self, update: RankUpdate) -> None:
@@ -26,7 +34,17 @@ class GpuUsers:
 
     def set_processes(self, uuid: str, bytes_by_pid: Mapping[int, int]) -> None:
         """Replace the processes of one GPU."""
-        self._processes[uuid] = bytes_by_pid
+        sizes = self._processes[uuid] = Counter[int]()
+        for pid, size_bytes in bytes_by_pid.items():
+            sizes.update(dict.fromkeys(self._with_ancestors(pid), size_bytes))
+
+    def _with_ancestors(self, pid: int) -> Iterator[int]:
+        """Yield a process and those above it: a rank may leave its GPUs to its children."""
+        for _ in range(_ANCESTORS_MAX):
+            yield pid
+            stat = parse_stat(read_text(f"{self._proc_root}/{pid}/stat") or "")
+            if stat is None or (pid := stat[2]) <= 1:
+                return
 
     def reports(self) -> list[tuple[str, dict[str, object]]]:
         """Return name and `RankGpusPayload` of each job that uses GPUs which it has not named."""

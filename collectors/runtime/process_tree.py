@@ -383,3 +383,16 @@ class ProcessTree:
             )
             kept.append(busiest)
         return kept
+
+
+def parse_stat(text: str) -> tuple[str, str, int, int] | None:
+    """Parse /proc/PID/stat: (command, state letter, parent, start in clock ticks since boot).
+
+    The command may contain blanks and parentheses.
+    """
+    try:
+        end = text.rindex(")")
+        fields = text[end + 2 :].split(None, 20)
+        return text[:end].partition("(")[2], fields[0], int(fields[1]), int(fields[19])
+    except ValueError, IndexError:
+        return None

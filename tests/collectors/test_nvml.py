@@ -9,6 +9,7 @@ import pytest
 
 from collectors.nvml import Nvml
 from collectors.runtime.gpu_inventory import GpuInventory
+from collectors.runtime.gpu_users import GpuUsers
 from collectors.runtime.types import (
     CallTracker,
     CollectorContext,
@@ -357,3 +358,16 @@ def test_jobs_without_the_sdk_get_their_gpus_by_their_ids(bench: Bench) -> None:
     bench.collector.on_update(RankUpdate(found=found))
     (signal,) = bench.of(bench.read(), "rank_gpus")
     assert (signal.job, signal.data) == ("a", {"uuids": [(0, UUID)], "launch": "2"})
+
+
+def test_the_gpus_of_a_ranks_children_are_its_own(tmp_path: Path) -> None:
+    for pid, parent in {77: 1, 78: 77, 79: 78, 80: 1}.items():
+        (tmp_path / str(pid)).mkdir()
+        (tmp_path / f"{pid}/stat").write_text(f"{pid} (python) S {parent} {'0 ' * 20}")
+    users = GpuUsers(str(tmp_path))
+    users.set_ranks(RankUpdate(found=[FoundRank("a@1", 0, 77, 0, 77)]))
+    for pid in (78, 79, 80):
+        users.set_processes(f"GPU-{pid}", {pid: pid << 20})
+    assert users.reports() == [
+        ("a", {"uuids": [(0, "GPU-79")], "others": ["GPU-78"], "launch": "1"})
+    ]

@@ -21,10 +21,10 @@ from collectors.processes import (
     expand_tasks,
     identify_rank,
     parse_environment,
-    parse_stat,
     select_ranks,
     slurm_slots,
 )
+from collectors.runtime.process_tree import parse_stat
 from collectors.runtime.types import (
     CallTracker,
     CollectorContext,
