@@ -21,7 +21,7 @@ KUEUE_QUEUE: Final = "kueue.x-k8s.io/queue-name"
 JOB_STATES: Final[dict[str, SchedulerState | None]] = {
     "Failed": "gone",
     "FailureTarget": "gone",
-    "Aborted": "gone",
+    "Aborted": "suspended",  # `vcctl job resume` continues it
     "Terminated": "gone",
     "Complete": "completed",
     "Completed": "completed",
@@ -108,14 +108,21 @@ def _end_of(job: JsonObject) -> ScheduledJob | None:
     volcano = status.get("state") or {}
     for word, details in (*found, (volcano.get("phase", ""), volcano)):
         if (state := JOB_STATES.get(word)) is not None:
-            return ScheduledJob(state=state, reason=condition_text(details) or word)
+            reason = condition_text(details) or word
+            return ScheduledJob(state=state, reason=reason, is_evicted=state == "suspended")
     return None
 
 
 def why_ended(job: JsonObject) -> tuple[bool, str] | None:
     """Return whether a job has failed, and its controller's words; None: it has not ended."""
     ended = _end_of(job)
-    return (ended.state == "gone", ended.reason) if ended and ended.state != "ending" else None
+    is_final = ended is not None and ended.state not in ("ending", "suspended")
+    return (ended.state == "gone", ended.reason) if ended and is_final else None
+
+
+def is_aborted(job: JsonObject) -> bool:
+    """Return whether Volcano keeps a job until a person resumes it."""
+    return (ended := _end_of(job)) is not None and ended.state == "suspended"
 
 
 def is_suspended(job: JsonObject) -> bool:

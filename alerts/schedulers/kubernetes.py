@@ -63,6 +63,7 @@ from alerts.schedulers.kube_pods import JobPods
 from alerts.schedulers.kube_states import (
     KUEUE_QUEUE,
     SUSPENDED,
+    is_aborted,
     is_live,
     is_suspended,
     pod_phase,
@@ -320,6 +321,9 @@ class KubernetesScheduler(KubeNodes):
         self._jobs.remember(job, order.launch or "", owner.job_object())
         if (ended := why_ended(owner.body)) is not None:
             yield _ended(owner, *ended)
+        if is_aborted(owner.body):
+            reason = f"{owner.kind} {owner.name} is suspended, and a restart would undo that"
+            raise SchedulerError(reason, "suspended", again=False)
         if read_number(owner.annotations, REPLACED_FENCE, -1) > order.fence:
             yield Done(status="old_fence", note="a later order has replaced pods")
         if _has_moved_by_itself(order, owner, pods):

@@ -43,6 +43,7 @@ JOBSET = {"replicatedJobs": [{"replicas": 3, "template": {"spec": {"parallelism"
         (condition("Failed", "False"), RUNNING, "running"),
         (condition("Failed", reason="DeadlineExceeded"), RUNNING, "cancelled"),
         ({"status": {"state": {"phase": "Aborting"}}}, RUNNING, "ending"),
+        ({"status": {"state": {"phase": "Aborted"}}}, RUNNING, "suspended"),
         ({"status": {"state": {"phase": "Dozing"}}}, RUNNING, "unknown"),
     ],
 )
