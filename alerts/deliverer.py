@@ -594,7 +594,7 @@ class Deliverer:
 
     async def _send(self, route: Route, row: OutboxRow) -> Attempt:
         try:
-            if dropped := await self._drop_if_unwanted(route, row):
+            if dropped := await self._drop_if_unwanted(row):
                 return dropped
             if row.type != RESTART:
                 return await route.sender.send(row, time.time())
@@ -611,11 +611,11 @@ class Deliverer:
             reason = f"internal error: {error!r}"
             return Attempt(outcome="retry", reason=reason, reason_code="internal")
 
-    async def _drop_if_unwanted(self, route: Route, row: OutboxRow) -> Attempt | None:
+    async def _drop_if_unwanted(self, row: OutboxRow) -> Attempt | None:
         """Return the outcome of an order that the records no longer ask for."""
         now = time.monotonic()
         is_late = now >= row.deadline - row.deadline_seconds + LATE_SECONDS
-        if not ((is_late or row.type == RESTART) and isinstance(route.sender, SchedulerSender)):
+        if not (row.type == RESTART or (is_late and row.action in ("quarantine", "drain"))):
             return None
         try:
             order = read_message(row.body).data
@@ -629,8 +629,10 @@ class Deliverer:
             return None  # the order is newer than they are
         about = job_key(order.job or "", order.launch) if row.type == RESTART else order.node or ""
         attempt = order.attempt or 0
-        is_wanted = not is_late or records.wants(row.action, about, attempt, row.decision_id)
-        if is_wanted and not (row.type == RESTART and records.has_moved_on(about, attempt)):
+        is_wanted = not is_late or records.wants(row.action, about, attempt)
+        if is_wanted and not (
+            row.type == RESTART and records.is_withdrawn(about, attempt, row.decision_id)
+        ):
             return None
         code = "old_attempt" if row.type == RESTART else "old_fence"
         reason = f"{about} no longer needs this order"

@@ -33,6 +33,8 @@ def make_receiver(secret: str, act) -> web.Application:
     """
     seen: set[str] = set()
     fences: dict[str, int] = {}
+    #: Job and launch -> the last attempt that an order has ended.
+    ended: dict[tuple[str, str | None], int] = {}
     locks: dict[str | None, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def receive(request: web.Request) -> web.Response:
@@ -54,8 +56,14 @@ def make_receiver(secret: str, act) -> web.Application:
                 return "repeated"
             if is_order and data["fence"] < fences.get(subject, 0):
                 return "old fence"
+            is_restart = kind == "job.restart.requested"
+            start = subject, data.get("launch")
+            if is_restart and data["attempt"] <= ended.get(start, 0):
+                return "old attempt"
             if not data["dry_run"]:
                 await act(kind, data)
+                if is_restart:
+                    ended[start] = data["attempt"]
             seen.add(name)
             if is_order:
                 fences[subject] = data["fence"]

@@ -590,8 +590,11 @@ class CouncilView(msgspec.Struct):
         record = self.jobs.get(job)
         return (record and record.condition) or self.conditions.get(job)
 
-    def has_moved_on(self, job: str, attempt: int) -> bool:
-        """Return whether a job's record has lost its restart, or a later attempt has worked."""
+    def is_withdrawn(self, job: str, attempt: int, decision_id: str) -> bool:
+        """Return whether a job's record has another restart or none, or a new attempt works."""
+        newest = self.ordered_restart(job)
+        if newest is not None and newest.decision_id not in ("", decision_id):
+            return True
         record = self.jobs.get(job)
         if record is None or (found := record.condition) is None:
             return False
@@ -605,15 +608,14 @@ class CouncilView(msgspec.Struct):
         has_trained = (first := record.failures.first_step) is not None and first.attempt > attempt
         return 0 < attempt < found.attempt and (may_stay or has_trained or not found.reason_code)
 
-    def wants(self, action: str, about: str, attempt: int, decision_id: str) -> bool:
+    def wants(self, action: str, about: str, attempt: int) -> bool:
         """Return whether the record of a node or a job still asks for an order."""
         if not self.has_job_controller or action not in ("quarantine", "drain", "restart"):
             return True
         if action != "restart":
             return about in self.nodes and self.nodes[about].is_removed
-        newest = self.ordered_restart(about)
         keys = (key for key in (*self.jobs, *self.conditions) if may_be_same(key, about))
-        return (newest is None or newest.decision_id in ("", decision_id)) and not all(
+        return not all(
             (found.state is Lifecycle.TRAINING and found.reason_code != UNSEEN)
             or (found.state is Lifecycle.RUNNING and found.attempt > attempt)
             for found in filter(None, map(self.condition_of, keys))

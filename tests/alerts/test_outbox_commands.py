@@ -532,7 +532,9 @@ async def test_example_receiver_drops_repeats_and_old_fences() -> None:
 
         async def send(name: str, secret: str = SECRET, **data: Any) -> tuple[int, str]:
             text = body(
-                "job.restart.requested", job="j1", **({"fence": 5, "dry_run": False} | data)
+                "job.restart.requested",
+                job="j1",
+                **({"fence": 5, "attempt": 1, "dry_run": False} | data),
             )
             answer = await client.post(
                 "/webhooks", data=text, headers=signed_headers((secret,), name, text, time.time())
@@ -542,7 +544,8 @@ async def test_example_receiver_drops_repeats_and_old_fences() -> None:
         assert {*await asyncio.gather(send("m1"), send("m1"))} == {(200, "done"), (200, "repeated")}
         assert await send("m1") == (200, "repeated")
         assert await send("m2", fence=4) == (200, "old fence")
-        assert await send("m3", dry_run=True) == (200, "done")
+        assert await send("again", fence=5) == (200, "old attempt")
+        assert await send("m3", dry_run=True, attempt=2) == (200, "done")
         assert (await send("m4", secret="eHh4" * 8))[0] == 401
     assert done == ["job.restart.requested"]
 

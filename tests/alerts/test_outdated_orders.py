@@ -1,12 +1,12 @@
-"""An order that waited for its scheduler is carried out only if it is still wanted."""
+"""An order that waited for its target is carried out only if it is still wanted."""
 
 import msgspec
 import pytest
 
 from detectors.ledger.views import CouncilView
 
-RESTART = ("restart", "llm", 1, "a")
-DRAIN = ("drain", "n1", 0, "b")
+RESTART = ("restart", "llm", 1)
+DRAIN = ("drain", "n1", 0)
 
 
 def council(**fields):
@@ -44,7 +44,7 @@ def test_an_order_is_dropped_once_its_job_trains_or_its_node_was_released(order,
 def test_a_restart_is_dropped_once_another_has_replaced_it(newest, is_dropped):
     restart = {"attempt": 1, "incident": "i1", "decided_t": 0.0, "decision_id": newest}
     state = council(version=5, conditions=job_in("waiting"), jobs={"llm": {"restart": restart}})
-    assert state.wants(*RESTART) is not is_dropped
+    assert state.is_withdrawn("llm", 1, "a") is is_dropped
 
 
 @pytest.mark.parametrize(("attempt", "is_dropped"), [(1, False), (2, True)])
@@ -71,7 +71,7 @@ def test_nothing_is_dropped_under_a_leader_of_an_earlier_release(order):
 def test_a_fresh_order_ends_only_if_the_record_shows_why(condition, has_restart, expected):
     restart = {"attempt": 1, "incident": "i1", "decided_t": 0.0} if has_restart else None
     state = council(jobs={"llm": {"condition": condition, "restart": restart}})
-    assert state.has_moved_on("llm", 1) is expected
+    assert state.is_withdrawn("llm", 1, "a") is expected
 
 
 @pytest.mark.parametrize(
@@ -85,4 +85,4 @@ def test_an_order_spares_a_new_attempt_on_a_node_that_was_released_since(
     condition = {"state": "starting", "attempt": attempt, "reason_code": "starting"}
     job = {"condition": condition, "restart": restart}
     state = council(jobs={"llm": job}, recovery={"released_t": {"n1": released_t}})
-    assert state.has_moved_on("llm", 1) is expected
+    assert state.is_withdrawn("llm", 1, "a") is expected
