@@ -48,6 +48,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
       quarantined. The rest is for the launchers of `outrider run`.
     - `checked`: spares of a restart that the site tests while they wait, so that they need no check
       now. `needs_check`: a repaired node must pass that test before its release.
+    - `only_if_running`: do not restart the job if it has ended: a successor may have started.
     - `fence`: only grows. Drop a message with a lower fence than the highest one seen for the
       same job or node.
     - `dry_run`: if true, change nothing.
@@ -80,6 +81,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     placement: Placement | None = None
     checked: tuple[str, ...] = ()
     needs_check: bool = False
+    only_if_running: bool = False
 
     def suspects(self) -> set[str]:
         """Return the nodes that the job should run on only if it gets no others."""

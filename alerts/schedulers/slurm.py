@@ -80,10 +80,12 @@ FEW_NODES: Final = 4
 #: whose credential was made in the second in which it ended the job's steps before ("Job credential
 #: revoked"), and the job then fails.
 CREDENTIAL_SECONDS: Final = 1.1
+#: A node in a reservation with the flag MAINT, in both spellings.
+_MAINTENANCE: Final = ("MAINT", "MAINTENANCE")
 #: States of a node that takes no work. scontrol's lines and its JSON spell some of them
 #: differently (`NODE_STATES` in Slurm's data parser).
 _OUT: Final = frozenset(
-    {"DRAIN", "DOWN", "FAIL", "MAINT", "MAINTENANCE", "POWERED_DOWN", "NOT_RESPONDING", "FUTURE"}
+    {"DRAIN", "DOWN", "FAIL", *_MAINTENANCE, "POWERED_DOWN", "NOT_RESPONDING", "FUTURE"}
 )
 _SILENT: Final = frozenset({"NOT_RESPONDING", "NO_RESPOND"})
 #: How long one list of all allocations serves the alerts of all nodes, seconds.
@@ -315,9 +317,8 @@ class SlurmScheduler:
             note = f"job {order.launch} has ended (forgotten by Slurm)"
             detail = ResultDetail(reason_code="no_such_job")
             return Done(status="job_over", note=note, detail=detail)
-        if order.launch == str(job.job_id) and job.states & ENDED:
-            state = "+".join(sorted(job.states))
-            return job_over(f"job {order.launch} has ended ({state})", "COMPLETED" in state)
+        if (order.launch == str(job.job_id) and job.states & ENDED) or _stays_failed(job, order):
+            return _has_ended(job)
         if self._target.check_user and order.user not in (None, 0, job.user):
             reason = f"{order.job} runs as user {order.user}, who did not submit job {job.job_id}"
             raise SchedulerError(reason, "foreign_job", again=False)
@@ -359,6 +360,8 @@ class SlurmScheduler:
     async def _end_attempt(self, requeue: _Requeue, waited: float) -> Done | bool:
         """Bring the job into the queue and hold it there, until its steps have ended."""
         job = await self._api.job(requeue.number)
+        if _stays_failed(job, requeue.order):
+            return _has_ended(job)
         # A job that was pending starts without another restart, also just before its hold.
         if "RUNNING" in job.states and (done := _if_started(job, requeue)):
             if requeue.has_held and job.held:
@@ -694,6 +697,16 @@ def _check_can_be_requeued(job: SlurmJob) -> None:
         raise SchedulerError(reason, "strange_answer", again=True)
 
 
+def _stays_failed(job: SlurmJob, order: Data) -> bool:
+    """Return whether Slurm has recorded a failure that may have started the job's dependants."""
+    return order.only_if_running and bool(job.states & FAILED) and not _is_requeued(job)
+
+
+def _has_ended(job: SlurmJob) -> Done:
+    state = "+".join(sorted(job.states))
+    return job_over(f"job {job.job_id} has ended ({state})", "COMPLETED" in state)
+
+
 def _if_started(job: SlurmJob, requeue: _Requeue) -> Done | None:
     return _moved_on(job) if job.restarts > requeue.restarts else _already_done(job, requeue.order)
 
@@ -904,7 +917,8 @@ def _node_state(node: SlurmNode) -> NodeState:
         busy=bool(node.states & {"ALLOCATED", "MIXED", "COMPLETING"}),
         ours=read_fence(node.reason) is not None,
         reason=node.reason,
-        drained=is_kept_down or bool(node.states & {"DRAIN", "FAIL", "REBOOT_ISSUED"}),
+        drained=is_kept_down
+        or bool(node.states & {"DRAIN", "FAIL", "REBOOT_ISSUED", *_MAINTENANCE}),
     )
 
 

@@ -57,7 +57,12 @@ def make_plain_week(seed: int) -> Story:
         if event.kind not in _CRASH_ANY_RANK
         if event.kind not in _NEED_THE_SDK or event.job not in plain
     ]
-    return replace(story, jobs=(*jobs, *small), events=tuple(events))
+    # Unless the site asks for it back, a plain job that has failed stays failed.
+    names = sorted({job.name for job in (*jobs, *small) if not (job.has_sdk or job.has_bug)})
+    selector = f'[[policy.selected_jobs]]\nmode = "{story.mode}"\nnames = {names}\n'
+    return replace(
+        story, jobs=(*jobs, *small), events=tuple(events), settings=story.settings + selector
+    )
 
 
 def make_own_week(seed: int) -> Story:

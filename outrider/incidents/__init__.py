@@ -601,6 +601,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
         replay: the steps that the next attempt runs again, or skips.
         placement: the rest of the decision.
         checked: its spares that need no check now.
+        only_if_running: it stays ended if its scheduler has ended it by now.
     """
 
     job: str
@@ -613,6 +614,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
     replay: RerunPlan | msgspec.UnsetType = msgspec.UNSET
     placement: Placement | msgspec.UnsetType = msgspec.UNSET
     checked: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    only_if_running: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class PageTarget(msgspec.Struct, frozen=True, kw_only=True):

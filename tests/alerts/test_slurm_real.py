@@ -214,10 +214,13 @@ async def test_job_leaves_a_node_whose_xid_comes_during_its_restart(
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("end", ["CANCELLED", "COMPLETED", "FAILED"])
+@pytest.mark.parametrize(
+    ("end", "is_plain"),
+    [("CANCELLED", False), ("COMPLETED", False), ("FAILED", False), ("FAILED", True)],
+)
 @pytest.mark.parametrize("scheduler", ["scontrol"], indirect=True)
 async def test_a_job_that_ends_just_before_its_requeue_comes_back_only_if_it_failed(
-    slurm, scheduler, tmp_path, monkeypatch, end
+    slurm, scheduler, tmp_path, monkeypatch, end, is_plain
 ):
     status = tmp_path / "status"
     script = f"until [ -s {status} ]; do sleep 0.1; done; s=$(cat {status}); rm {status}; exit $s"
@@ -239,8 +242,9 @@ async def test_a_job_that_ends_just_before_its_requeue_comes_back_only_if_it_fai
     monkeypatch.setattr(scheduler._api, "command", end_first)
     try:
         await until(lambda: is_in("RUNNING"))
-        done = await scheduler.restart(order(5, job=str(job), launch=str(job), attempt=1))
-        expected = ("done", 1) if end == "FAILED" else ("job_over", 0)
+        wanted = order(5, job=str(job), launch=str(job), attempt=1, only_if_running=is_plain)
+        done = await scheduler.restart(wanted)
+        expected = ("done", 1) if end == "FAILED" and not is_plain else ("job_over", 0)
         assert (done.status, (await scheduler._api.job(job)).restarts) == expected
     finally:
         _cancel(slurm, job)

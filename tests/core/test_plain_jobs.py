@@ -14,6 +14,7 @@ from detectors.core.leader.stored_state import decode_state, encode_state
 from detectors.ledger.views import JobStatus, read_leader_state
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
+from outrider.incidents import OperatorEvent
 from outrider.incidents.outage_text import SUBMIT_AGAIN
 
 
@@ -75,7 +76,7 @@ def state_of(cluster):
         ({"a": [0], "b": [1]}, []),
         ({"a": [], "b": []}, []),
         ({"a": [0]}, []),
-        ({"a": []}, ["a"]),
+        ({"a": []}, []),
     ],
 )
 def test_a_broken_gpu_ends_only_the_jobs_that_use_it(cluster, gpus, ended):
@@ -309,8 +310,8 @@ def restart_elsewhere(cluster, *nodes):
     cluster.signal("job", job="a", value=2, source="processes", data=data | {"slots": slots})
 
 
-@pytest.mark.parametrize(("gpu", "ended"), [(2, ["a"]), (3, ["a", "b"])])
-def test_a_neighbour_is_spared_when_the_same_gpu_is_reported_again(cluster, gpu, ended):
+@pytest.mark.parametrize("gpu", [2, 3])
+def test_a_neighbour_with_unknown_gpus_is_spared_when_it_is_alone(cluster, gpu):
     start(cluster, "a", 2)
     start(cluster, "b")
     lose_gpu(cluster, 2)
@@ -318,11 +319,12 @@ def test_a_neighbour_is_spared_when_the_same_gpu_is_reported_again(cluster, gpu,
     cluster.run(700)
     assert not cluster.council.open
     lose_gpu(cluster, gpu)
-    assert restarted(cluster) == ended
+    assert restarted(cluster) == ["a"]
 
 
 def test_a_restarted_job_that_loses_one_rank_is_not_back_and_its_owner_is_told(cluster):
     send(cluster, "job", "a", 1, slots=[["n1", 0], ["n2", 0]], synchronous=False)
+    send(cluster, "rank_gpus", "a", uuids=[[0, "GPU-n1-0"]])
     lose_gpu(cluster, 0)
     (cause,) = cluster.council.open
     restart_elsewhere(cluster, "n3", "n2")
@@ -542,7 +544,7 @@ def test_a_requested_spare_that_fails_on_a_broken_node_gets_no_warning_of_its_ow
 
 
 @pytest.mark.parametrize("has_sdk", [True, False])
-def test_a_drain_waits_only_for_the_snapshot_of_a_job_that_can_save(cluster, has_sdk):
+def test_orders_wait_only_for_the_snapshot_of_a_job_that_can_save(cluster, has_sdk):
     start(cluster, "b", 1)
     start(cluster, "a", 2)
     if has_sdk:
@@ -551,7 +553,7 @@ def test_a_drain_waits_only_for_the_snapshot_of_a_job_that_can_save(cluster, has
     lose_gpu(cluster, 2)
     found = {action.action: action for action in cluster.actions()}
     assert (found["snapshot"].decision_id in found["drain"].after) == has_sdk
-    assert found["snapshot"].decision_id in found["restart"].after
+    assert (found["snapshot"].decision_id in found["restart"].after) == has_sdk
 
 
 @pytest.mark.parametrize(("last", "state"), [("failed", "failed"), ("running", "finished")])
@@ -632,3 +634,62 @@ def test_a_node_is_only_drained_while_a_neighbour_without_ranks_may_work(cluster
     cluster.council.observe(SchedulerViews([SchedulerView(jobs=ended)]), cluster.now)
     cluster.run(5)
     assert "quarantine n1" in orders(cluster)
+
+
+@pytest.mark.parametrize(
+    ("has_sdk", "power_off_seconds", "ended"),
+    [(False, 0, []), (False, 6, ["a"]), (False, 60, ["a"]), (True, 0, ["a"])],
+)
+def test_silence_alone_ends_no_plain_job(cluster, has_sdk, power_off_seconds, ended):
+    start(cluster, "a", 2)
+    if has_sdk:
+        send(cluster, "phase", "a", "train")
+    cluster.run(2)
+    cluster.silence("n1")
+    if power_off_seconds:
+        cluster.run(power_off_seconds)
+        cluster.signal("power", node="n1", value="off")
+    cluster.run(120)
+    assert "node.lost" in {incident.fault for incident in cluster.council.open.values()}
+    assert restarted(cluster) == ended
+    assert "quarantine n1" in orders(cluster)
+
+
+@pytest.mark.parametrize("is_selected", [False, True])
+def test_a_job_that_its_scheduler_has_ended_comes_back_only_if_it_is_selected(cluster, is_selected):
+    selectors = [{"mode": "act", "users": ["ada"]}] * is_selected
+    cluster.policy = msgspec.convert({"mode": "act", "selected_jobs": selectors}, Policy)
+    cluster.change_leader()
+    start(cluster, "a", 2)
+    send(cluster, "process_exit", "a", 1, rank=0)
+    report(cluster, "failed")
+    lose_gpu(cluster, 2)
+    cluster.run(120)
+    restarts = [action for action in cluster.actions() if action.action == "restart"]
+    assert bool(restarts) is is_selected
+    assert not any(action.target.only_if_running for action in restarts)
+    if not is_selected:
+        condition = cluster.council.state.jobs["a@7"].condition
+        assert (condition.state, condition.advice) == ("failed", SUBMIT_AGAIN)
+        assert not condition.needs_person
+
+
+def test_the_order_for_a_running_job_does_not_bring_it_back_if_it_ends_meanwhile(cluster):
+    start(cluster, "a", 2)
+    lose_gpu(cluster, 2)
+    (order,) = (action for action in cluster.actions() if action.action == "restart")
+    assert order.target.only_if_running is True
+
+
+@pytest.mark.parametrize("has_died", [False, True])
+def test_a_false_alarm_withdraws_the_restart_of_a_job_that_still_runs(cluster, has_died):
+    start(cluster, "a", 2)
+    lose_gpu(cluster, 2)
+    (order,) = (action for action in cluster.actions() if action.action == "restart")
+    if has_died:
+        send(cluster, "process_exit", "a", 1, rank=0)
+        cluster.run(1)
+    event = OperatorEvent(kind="false_alarm", target=order.incident, who="ada")
+    cluster.council.observe(event, cluster.now)
+    records = read_leader_state(encode_state(cluster.council.state))
+    assert records.is_withdrawn("a@7", 1, order.decision_id) is not has_died

@@ -19,7 +19,12 @@ from outrider.signals import Subject
 
 
 def site(**policy):
-    fleet = msgspec.structs.replace(small_fleet(gpus=2), jobs=())
+    fleet = small_fleet(gpus=2)
+    nodes = tuple(
+        msgspec.structs.replace(node, uuids=(f"GPU-{node.node}-0", f"GPU-{node.node}-1"))
+        for node in fleet.nodes
+    )
+    fleet = msgspec.structs.replace(fleet, nodes=nodes, jobs=())
     cluster = Cluster(fleet, msgspec.convert({"mode": "act"} | policy, Policy))
     cluster.stepping = False
     cluster.run(5)
@@ -298,6 +303,8 @@ def test_what_happens_to_its_node_later_does_not_concern_a_failed_program(event)
 def restarted_without_steps(**again):
     cluster = site()
     start(cluster, "9", "n1", source="processes")
+    data = {"launch": "9", "uuids": [[0, "GPU-n1-0"]]}
+    cluster.signal("rank_gpus", job="train", node="n1", source="nvml", data=data)
     cluster.signal("xid", node="n1", gpu=0, value=79)
     cluster.run(8)
     [order] = [action for action in cluster.actions() if action.action == "restart"]

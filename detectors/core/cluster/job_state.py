@@ -292,6 +292,11 @@ class JobState:
         return rank in self.behind and now - self.attempt_start_t < STARTING_OVER_SECONDS
 
     @property
+    def is_plain(self) -> bool:
+        """Whether it was only found among a node's processes, and reports nothing itself."""
+        return self.is_adopted and not self.reported
+
+    @property
     def has_no_ranks(self) -> bool:
         """Whether every rank of this attempt has ended, so that it cannot hang."""
         return 0 < self.size == len(self.exits)

@@ -74,7 +74,7 @@ class OperatorCommands:
         decisions = self.store.close(
             incident, state, f"reported as a false alarm by {event.who}{why}", now
         )
-        return decisions + self._jobs.outages.dismissed(incident, now)
+        return decisions + self._jobs.note_false_alarm(incident, now)
 
     def _job(self, target: str) -> JobState | None:
         """Return the job with a key. A witness of an earlier release sends a name."""

@@ -27,7 +27,8 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     uses = {state.key: _uses(state, gpu, cluster) for state in listed}
     has_had_other = _left_t(str(gpu.node), cluster, fault_t - ENDED_SECONDS) >= newest_t
     is_shared = len(jobs) > 1 or has_had_other or gpu.node in cluster.shared_nodes
-    unknown = [state for state in jobs if uses[state.key] is None and is_shared]
+    # A job that reports steps trains, so it has the GPUs of a node on which it is alone.
+    unknown = [state for state in jobs if uses[state.key] is None and (is_shared or state.is_plain)]
     spared = unknown + [state for state in listed if uses[state.key] is False]
     if not spared:
         return vote
@@ -58,7 +59,8 @@ def _uses(state: JobState, gpu: Subject, cluster: ClusterState) -> bool | None:
         return True
     if gpu.uuid and known.of_rank.keys() >= set(ranks):
         return False
-    return True if len(ranks) >= cluster.node[node].gpus > 0 else None
+    fills_node = len(ranks) >= cluster.node[node].gpus > 0
+    return True if fills_node and not state.is_plain else None
 
 
 def _with_owner(state: JobState) -> str:

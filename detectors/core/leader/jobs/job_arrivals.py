@@ -158,7 +158,7 @@ class JobArrivals:
         record = self._known.job(state.key)
         record.namespace = state.owner.namespace or record.namespace
         record.jobset = state.owner.jobset or record.jobset
-        record.is_attached |= state.reported or not state.is_adopted
+        record.is_attached |= not state.is_plain
         if state.attempt > record.attempt:
             record.attempt = state.attempt
             record.began_t = state.attempt_start_t

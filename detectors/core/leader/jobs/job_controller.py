@@ -164,17 +164,32 @@ class JobController:
         if scheduled is None or not scheduled.is_evicted:
             return []
         exits = list(filter(is_exit, self.outages.causes_of_attempt(state)))
-        record = self._known.job(state.key)
-        if record.restart and {record.restart.incident, *record.restart.causes} <= {
-            found.id for found in exits
-        }:
-            record.restart = None
+        self._withdraw_restart(state, {found.id for found in exits})
         reason = "its scheduler has stopped the job"
         return [
             decision
             for found in exits
             for decision in self._store.close(found, State.RESOLVED, reason, now)
         ]
+
+    def note_false_alarm(self, incident: Incident, now: float) -> list[Decision]:
+        """Withdraw the restarts that only this incident has asked for, of jobs that still run."""
+        for state in filter(None, map(self._store.cluster.jobs.get, incident.jobs)):
+            stop = self.outages.agreed_stop(state, now)
+            moves = self.needs.planner.ordered_moves(state)
+            is_alive = not state.exits and (stop is None or stop.kind in ("hang", "quiet"))
+            if is_alive and self._withdraw_restart(state, {incident.id}):
+                self._free_spares(state.key, moves)
+        return self.outages.dismissed(incident, now)
+
+    def _withdraw_restart(self, state: JobState, causes: set[str]) -> bool:
+        """Forget a job's restart if it has no other causes; return whether there was one."""
+        record = self._known.job(state.key)
+        restart = record.restart
+        if restart is None or not {restart.incident, *restart.causes} <= causes:
+            return False
+        record.restart = None
+        return True
 
     def _is_over(self, facts: JobFacts) -> bool:
         """Return whether a job without ranks cannot come back, and people have had their turn."""
@@ -340,17 +355,13 @@ class JobController:
 
     def _asks_for_restarts(self, state: JobState, incident: Incident, now: float) -> bool:
         """Return whether a restart is wanted after an error that may be the program's own."""
-        policy = self._policy
-        rule = policy.faults.get(incident.fault)
+        rule = self._policy.faults.get(incident.fault)
         stopped_t = self.outages.first_stop_t(state, now)  # without a quorum, that was long ago
         broken_gpus = self._store.gpu_faults_at(incident.subject.node or "", stopped_t)
         return (
             any(fault.response == "restart" for fault in broken_gpus)
-            or not state.is_adopted
-            or self._known.job(state.key).is_attached
+            or self.needs.is_wanted_back(state)
             or self.outages.keeps_restart(state)
-            or state.name in policy.jobs
-            or policy.selected_mode(state.name, state.user, state.owner) is not None
             or (rule is not None and rule.response == "restart")
         )
 

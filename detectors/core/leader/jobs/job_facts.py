@@ -112,6 +112,7 @@ class FactFinder:
             node_approval=self._node_approval(state) if restart and restart.refusal else "",
             approval_t=ordered.safety.approvals.get(restart.incident) if restart else None,
             is_attached=record.is_attached,
+            stays_ended=self._needs.stays_ended(state),
             has_launchers=state.job.launcher,
             has_pods=bool(state.owner.namespace),
             is_stopped_by_outrider=state.job.launcher

@@ -124,11 +124,13 @@ class JobOrders:
         }
         # An order that amends another must not end the ranks while they save for that one.
         saving = self._gate.answer(incident.id, "snapshot", state.key, state.attempt)
+        waits = saving is not None and saving.is_under_way and not needs.is_plain(state)
+        may_be_over = is_commanded(incident) or needs.is_wanted_back(state)
         return WantedOrder(
             needs.request(incident, state, plan),
-            _restart_target(state, plan),
+            _restart_target(state, plan, only_if_running=not may_be_over),
             incident.explanation,
-            after=(saving.decision_id,) if saving and saving.is_under_way else (),
+            after=(saving.decision_id,) if saving and waits else (),
         )
 
     def _note_crash_loop(
@@ -256,7 +258,9 @@ def _calls_for_snapshot(incident: Incident) -> bool:
     return is_at_risk or incident.reason_code == "save"
 
 
-def _restart_target(state: JobState, plan: RestartPlan) -> RestartTarget:
+def _restart_target(
+    state: JobState, plan: RestartPlan, *, only_if_running: bool = False
+) -> RestartTarget:
     return RestartTarget(
         job=state.name,
         attempt=state.attempt,
@@ -268,4 +272,5 @@ def _restart_target(state: JobState, plan: RestartPlan) -> RestartTarget:
         replay=plan.rerun or msgspec.UNSET,
         placement=plan.placement or msgspec.UNSET,
         checked=plan.checked or msgspec.UNSET,
+        only_if_running=only_if_running or msgspec.UNSET,
     )

@@ -127,6 +127,7 @@ class JobFacts:
         node_approval: the incident whose approval takes a broken node of it out, and restarts it.
         approval_t: when the approval that its restart waits for expires; None: never.
         is_attached: it uses the SDK or `outrider run`.
+        stays_ended: its scheduler has ended it, and nobody has asked for it back.
         is_stopped_by_outrider: it runs on a node that is quarantined, or has launchers: then
             Outrider's own actions end its ranks.
     """
@@ -165,6 +166,7 @@ class JobFacts:
     node_approval: str = ""
     approval_t: float | None = None
     is_attached: bool = False
+    stays_ended: bool = False
     has_launchers: bool = False
     has_pods: bool = False
     is_stopped_by_outrider: bool = False
@@ -318,6 +320,11 @@ _PROGRAM_FAILED: Final = JobAssessment(
     "Its program has failed or was killed, and Outrider does not start it again",
     "remove the cause that its log or incident shows, and submit it again",
 )
+_FAILED_ON_BROKEN_NODE: Final = replace(
+    _PROGRAM_FAILED,
+    why="It has failed on a broken node, and Outrider does not start it again",
+    advice=SUBMIT_AGAIN,
+)
 
 
 _LISTED_AS: Final = {
@@ -337,8 +344,7 @@ _LISTED_AS: Final = {
 
 def _has_no_ranks(facts: JobFacts) -> JobAssessment | None:
     if facts.listed_state == "failed" and facts.is_down:
-        why = "It has failed on a broken node, and Outrider does not start it again"
-        return replace(_PROGRAM_FAILED, why=why, advice=SUBMIT_AGAIN)
+        return _FAILED_ON_BROKEN_NODE
     if facts.listed_state == "running" and facts.listed_reason:
         why = f"Only a part of it runs: {facts.listed_reason}"
         advice = "see what they wait for with `kubectl describe`"
@@ -406,6 +412,13 @@ def _program_has_failed(facts: JobFacts) -> JobAssessment | None:
     may_restart = facts.wanted is not None and not (is_final or was_started)
     has_ended = facts.scheduler_state == "gone" if may_restart else facts.has_ended_in_scheduler
     return _left_to_owner(facts) if has_ended or facts.is_left_to_owner else None
+
+
+def _stays_ended(facts: JobFacts) -> JobAssessment | None:
+    is_final = facts.stays_ended and facts.is_down and facts.wanted is None
+    if not is_final or facts.scheduler_state != "failed":
+        return None
+    return _FAILED_ON_BROKEN_NODE if facts.fault or facts.restart_fault else _PROGRAM_FAILED
 
 
 def _only_owner_can_restart(facts: JobFacts) -> JobAssessment | None:
@@ -804,6 +817,7 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _is_asked_for,
     _program_has_failed,
     _only_owner_can_restart,
+    _stays_ended,
     _observed_only,
     _scheduler_is_unreachable,
     _restart_under_way,

@@ -24,6 +24,12 @@ def calls_for_restart(incident: Incident) -> bool:
     return incident.response == "restart" and has_effect and incident.state in CONFIRMED
 
 
+def _is_silence(incident: Incident) -> bool:
+    """Return whether a host counts as lost although neither its kernel nor its power shows that."""
+    is_proven = any(piece.kind in ("kernel", "power") for piece in incident.evidence)
+    return FAULTS[incident.fault].loses_host and not is_proven
+
+
 def _is_shared_storage(incident: Incident) -> bool:
     return (
         "failed_start" in FAULTS[incident.fault].explains
@@ -61,6 +67,7 @@ class RestartNeeds:
             # Its exit may have been taken for its own error, because the fault was reported later.
             or (state.is_inactive and not (has_hit and self._outages.is_down(state)))
             or self.may_stay(incident, state)
+            or (self.stays_ended(state) and not is_commanded(incident))
             or self._may_have_left(state, incident, now)
             or self._has_outlasted_storage(state, incident, now)
         ):
@@ -80,9 +87,32 @@ class RestartNeeds:
         return incident.jobs.get(state.key, -1) >= attempt
 
     def may_stay(self, incident: Incident, state: JobState) -> bool:
-        """Return whether a job runs on beside a broken GPU. A pause is no sign that it was hit."""
+        """Return whether a job may run on. A pause is no sign that it was hit.
+
+        It is beside a broken GPU, or it is a plain job whose node is only silent. That one has no
+        fence: a second copy would write its files while the first still does.
+        """
         outage = self._outages.of(state)
-        return is_bystander(incident, state.key) and (outage is None or outage.kind == "hang")
+        is_unproven = _is_silence(incident) and self.is_plain(state)
+        is_spared = is_bystander(incident, state.key) or is_unproven
+        return is_spared and (outage is None or outage.kind == "hang")
+
+    def is_plain(self, state: JobState) -> bool:
+        """Return whether a job has been plain in all its attempts."""
+        return state.is_plain and not self._store.known.job(state.key).is_attached
+
+    def is_wanted_back(self, state: JobState) -> bool:
+        """Return whether a job's owner or the site's policy has asked for it to be restarted."""
+        return (
+            not self.is_plain(state)
+            or state.name in self._policy.jobs
+            or self._policy.selected_mode(state.name, state.user, state.owner) is not None
+        )
+
+    def stays_ended(self, state: JobState) -> bool:
+        """Return whether its scheduler has ended a job for which a successor may have started."""
+        scheduled = self._nodes.schedulers.job(state)
+        return scheduled is not None and scheduled.has_ended and not self.is_wanted_back(state)
 
     def asking_incident(self, state: JobState, now: float) -> Incident | None:
         """Return an incident that `asks`, if possible that of the last decision."""

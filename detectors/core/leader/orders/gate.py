@@ -78,7 +78,7 @@ class OrderGate:
             refusal = self.limiter.refusal(request, now)
             if self.is_refused_as_before(request, refusal):
                 continue
-            earlier = [action for action in actions if self._must_precede(action, request)]
+            earlier = [action for action in actions if self._is_waited_for(action)]
             actions.append(self._action(order, refusal, earlier, now))
             self._record(request, actions[-1])
             if refusal is None and request.takes_nodes and request.action != "restart":
@@ -87,11 +87,10 @@ class OrderGate:
             self.limiter.count_removal(removed, now)
         return actions
 
-    def _must_precede(self, action: Action, request: OrderRequest) -> bool:
-        """Let no drain wait for a plain job's snapshot: meanwhile, its node would get new jobs."""
+    def _is_waited_for(self, action: Action) -> bool:
+        """Let nothing wait for the snapshot of a plain job, which never reports one."""
         job = self._known.jobs.get(action.job_key or "")
-        is_plain = action.action == "snapshot" and job is not None and not job.is_attached
-        return not (is_plain and request.action == "drain")
+        return action.action != "snapshot" or job is None or job.is_attached
 
     def _action(
         self, order: WantedOrder, refusal: ActionRefusal | None, earlier: list[Action], now: float
