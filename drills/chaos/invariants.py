@@ -51,7 +51,9 @@ def unfinished(
                 yield Violation(RECOVERED, f"{view.fault} of {view.subject} is {incident.state}")
     for row in ledger.rows:
         # A snapshot that the agents have committed is not requested of the receiver any more.
-        if (row.id not in received and row.type != SNAPSHOT) or row.state not in ("done", "sent"):
+        # Nor is an order that its record has withdrawn; that the job trains is checked by itself.
+        is_obsolete = row.type == SNAPSHOT or row.detail.result in ("old_attempt", "old_fence")
+        if (row.id not in received and not is_obsolete) or row.state not in ("done", "sent"):
             yield Violation("no action lost", f"{row.type} {row.id} is {row.state}, not delivered")
 
 

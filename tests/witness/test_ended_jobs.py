@@ -110,11 +110,14 @@ async def test_any_other_record_goes_after_an_hour_unless_the_job_is_down(witnes
 async def test_a_job_whose_exits_are_unknown_shares_its_node_until_its_record_says_otherwise(
     tmp_path, state, seconds, restarted
 ):
-    """A job whose GPUs are unknown is restarted only if it has had the node to itself."""
+    """A job with the SDK and unknown GPUs is restarted only if it has had the node to itself."""
     settings = f'[site]\nformat = 3\nmode = "act"\n{node_settings("n1", gpus=4)}'
     witness = SteppedWitness(tmp_path, settings, SteppedClock(), 1000)
     data = {"launch": "7", "attempt": 1, "slots": [["n1", 0]], "synchronous": False}
-    jobs = [msgspec.structs.replace(job(1, "processes"), job=name, data=data) for name in "ab"]
+    jobs = [
+        msgspec.structs.replace(job(1, source), job=name, data=data)
+        for name, source in (("a", "processes"), ("b", "agent"))
+    ]
     view = SchedulerView(jobs={"a": ScheduledJob(state=state, launch="7", attempt=1)})
     async with witness.leading():
         await after(witness, 0, *jobs)
@@ -533,7 +536,10 @@ def test_a_restarted_witness_sees_the_next_program_of_a_job(code, over, made_t, 
 def test_restarts_of_a_witness_do_not_make_an_old_end_recent(code, is_repeated, lives, spared):
     fleet = Fleet(nodes=(Node(node="n1", gpus=4),), witnesses=("w1",))
     data = {"attempt": 1, "slots": [["n1", 0]], "synchronous": False}
-    jobs = [msgspec.structs.replace(job(1, "processes"), job=name, data=data) for name in "jk"]
+    jobs = [
+        msgspec.structs.replace(job(1, source), job=name, data=data)
+        for name, source in (("j", "processes"), ("k", "agent"))
+    ]
     memory = None
     for seconds in (*lives, 10):
         engine = Engine(fleet, Policy(), "w1", ("w1",))

@@ -3,6 +3,7 @@
 import asyncio
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 from tls_files import authority, signed
 
@@ -24,8 +25,10 @@ async def test_a_credential_counts_only_with_the_certificate_of_its_node(tmp_pat
         "none": ("", ""),
     }
     make_secrets(tmp_path, ["n1"])
-    tls = f'tls_cert = "{cert}"\ntls_key = "{key}"\ntls_ca = "{ca}"\ntls_node_ca = "{ca}"\n'
-    settings = watch_settings(tmp_path, free_members(1), own_credentials=True)
+    (member,) = free_members(1)
+    member = msgspec.structs.replace(member, tls_cert=str(cert), tls_key=str(key), tls_ca=str(ca))
+    tls = f'tls_node_ca = "{ca}"\n'
+    settings = watch_settings(tmp_path, [member], own_credentials=True)
     (tmp_path / "site.toml").write_text(settings.replace("[ledger]", f"{tls}[ledger]"))
     config = read_config(tmp_path / "site.toml")
     token = config.get(SecuritySection).issue("n1").token
