@@ -2,19 +2,16 @@
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from outrider.base.command_line.options import config_option, require_config
 from outrider.base.system.atomic_files import replace_file
+lazy from outrider.config.agent import AgentSection
+lazy from outrider.config.fleet import FleetSection
 
 #: Label that makes Prometheus scrape by HTTPS. Its own `tls_config` names the trusted authority.
 HTTPS = {"__scheme__": "https"}
-
-if TYPE_CHECKING:
-    from outrider.config.agent import AgentSection
-    from outrider.config.fleet import FleetSection
 
 
 @click.command(name="targets")
@@ -26,9 +23,7 @@ def targets(config: Path | None, folder: Path) -> int:
     The targets come from [fleet], [witness] and [alerts].
     """
     from outrider.base.errors import InputError
-    from outrider.config.agent import AgentSection
     from outrider.config.alerts import AlertsConfig
-    from outrider.config.fleet import FleetSection
     from outrider.config.site import SiteSection, read_config
     from outrider.config.witness import WitnessSection
 

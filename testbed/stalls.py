@@ -19,8 +19,8 @@ from pathlib import Path
 
 import click
 
-from drills.harness.cgroups import read_hierarchies
 from drills.harness.processes import command_line, send_signal
+from testbed.pods.cgroups import read_hierarchies
 
 
 @contextlib.contextmanager

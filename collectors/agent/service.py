@@ -6,7 +6,7 @@ import socket
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.metrics import MetricFamily, MetricsExposition, metric_family
@@ -49,9 +49,7 @@ from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
-
-if TYPE_CHECKING:
-    from outrider.base.system.tls import ReloadingContext
+lazy from outrider.base.system.tls import ReloadingContext
 
 #: Where the agent listens if `[fleet]` gives no address for the node.
 LOOPBACK = "127.0.0.1"

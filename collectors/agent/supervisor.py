@@ -81,7 +81,6 @@ class CollectorState:
     good_at: float | None = None
     errors: int = 0
     samples: list[MetricSample] = field(default_factory=list)
-    last_signals: list[Signal] = field(default_factory=list)
     launcher_users: list[int] = field(default_factory=list)
     #: The samples that were last asked for, and their families.
     _grouped: tuple[list[MetricSample], list[MetricFamily]] | None = None
@@ -121,8 +120,6 @@ class CollectorState:
                         if sample.name in METRICS and math.isfinite(sample.value)
                     ]
                     self.samples = valid[:SAMPLES_MAX]
-                if found:
-                    self.last_signals = found
                 return found
             case NoData(reason=reason):
                 self._mark_good(reason, result.now)
@@ -265,7 +262,6 @@ class Supervisor:
         self._update = RankUpdate()
         self._checked_t = loop.clock.monotonic()
         self.restarts = 0
-        self.fork_server_restarts = 0
         #: Called with each rank that a collector has found, before the signals of that reading.
         self.on_rank: Callable[[FoundRank], object] = lambda rank: None
         self.on_plain_ranks: Callable[[list[FoundRank]], object] = lambda ranks: None
@@ -354,7 +350,6 @@ class Supervisor:
         self._fork_server.close()
         self._fork_server = fork_server_channel(restart_fork_server())
         self._loop.watch(self._fork_server, self._on_fork_server_message)
-        self.fork_server_restarts += 1
 
     def _on_fork_server_message(self) -> None:
         try:

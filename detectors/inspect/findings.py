@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -12,9 +12,7 @@ from outrider.base.json_types import JsonObject
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
 from outrider.catalogue.message_book import KnownMessage
 from outrider.signals import Subject
-
-if TYPE_CHECKING:
-    from outrider.parsers.training.tracebacks import TracebackFrame
+lazy from outrider.parsers.training.tracebacks import TracebackFrame
 
 State = Literal["open", "resolved"]
 

@@ -1,10 +1,7 @@
 """The ledger, the database that the witnesses share: its interface, on SQLite and on etcd."""
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from detectors.ledger.protocol import Ledger
-    from outrider.config.ledger import LedgerSection
+lazy from detectors.ledger.protocol import Ledger
+lazy from outrider.config.ledger import LedgerSection
 
 
 def make_ledger(section: LedgerSection) -> Ledger:

@@ -1,13 +1,11 @@
 """Section `[witness]`: the witnesses, their addresses and their limits."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Struct
 
 from outrider.config.paths import SitePath
-
-if TYPE_CHECKING:
-    from outrider.base.system.tls import EventLog, ReloadingContext
+lazy from outrider.base.system.tls import EventLog, ReloadingContext
 
 #: First ports of witnesses on one machine; 9470 to 9479 are the agent's.
 HTTP_PORT: Final = 9481

@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from secrets import randbelow
-from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
+from typing import Any, Final, TypedDict, cast
 
 import click
 
@@ -38,9 +38,7 @@ from outrider.base.system.linux import die_with_parent
 from outrider.launcher import numa_binding
 from outrider.launcher.agent_link import default_socket
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
-
-if TYPE_CHECKING:
-    from outrider.launcher.launch_plan import LaunchOptions
+lazy from outrider.launcher.launch_plan import LaunchOptions
 
 #: How long the name of the first node may take to resolve, seconds.
 NAME_SECONDS: Final = 300.0

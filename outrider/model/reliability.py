@@ -122,19 +122,6 @@ def exact_interval(save: float, mttf: float) -> float:
     return high * mttf - save
 
 
-def period_with_downtime(save: float, mttf: float, down: float, restore: float) -> float:
-    """Return Daly's first-order period, save included: sqrt(2 (M + D + R) d) + d."""
-    return math.sqrt(2 * (mttf + down + restore) * save) + save
-
-
-def period_less_downtime(save: float, mttf: float, down: float, restore: float) -> float:
-    """Return Aupy's first-order period, save included: sqrt(2 (M - D - R) d).
-
-    0 where recovery takes longer than M.
-    """
-    return math.sqrt(2 * max(0.0, mttf - down - restore) * save)
-
-
 def exact_efficiency(
     interval: float, save: float, mttf: float, down: float = 0.0, restore: float = 0.0
 ) -> float:

@@ -14,13 +14,11 @@ it (20 MB, 0.2 s).
 
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+
+lazy import networkx as nx
 
 from outrider.base.errors import InputError, OutriderError
 from outrider.model.fleet import Fleet, Node
-
-if TYPE_CHECKING:
-    import networkx as nx
 
 #: ("node", name), ("port", node, nic), or (kind, name) of what is shared.
 Vertex = tuple[str, ...]

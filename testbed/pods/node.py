@@ -4,10 +4,10 @@ import os
 import shlex
 from pathlib import Path
 
-from drills.harness.cgroups import NodeGroups
 from drills.harness.processes import DrillError, child_pids, read_process_file, until
 from drills.harness.training.nodes import DrillNode
 from outrider.base.rank_environment import RUN_DIR
+from testbed.pods.cgroups import NodeGroups
 from testbed.pods.node_files import write_node_files
 from testbed.pods.site import CONTROL_NODE, SERVICE_RANGE, PodSite
 

@@ -5,8 +5,8 @@ import shlex
 from pathlib import Path
 from typing import Final
 
-from drills.harness.cgroups import NodeGroups
 from outrider.cli.topology.in_cluster import SPARE_LABEL
+from testbed.pods.cgroups import NodeGroups
 from testbed.pods.images import archives, image_name
 from testbed.pods.site import CONTROL_NODE, GPU_LABEL, POD_RANGE, PodSite
 

@@ -83,19 +83,25 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[NodesApi]:
     server.server_close()
 
 
+def read_nodes(selector, node):
+    watch = in_cluster.NodeWatch(selector, node)
+    watch.read_all()
+    return watch.nodes()
+
+
 def names(found: dict) -> list[str]:
     return [item["metadata"]["name"] for item in found["items"]]
 
 
 def test_reads_all_pages_or_one_node(api: NodesApi) -> None:
-    assert names(in_cluster.read_nodes("", "")) == ["gpu-0", "gpu-1", "gpu-2"]
-    assert names(in_cluster.read_nodes("", "gpu-1")) == ["gpu-1"]
+    assert names(read_nodes("", "")) == ["gpu-0", "gpu-1", "gpu-2"]
+    assert names(read_nodes("", "gpu-1")) == ["gpu-1"]
 
 
 def test_a_list_without_an_end_is_given_up(api: NodesApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kubernetes, "LIST_CHUNKS_MAX", 1)
     with pytest.raises(OSError, match="no end"):
-        in_cluster.read_nodes("", "")
+        read_nodes("", "")
 
 
 def test_an_address_of_ipv6_has_brackets(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,7 +113,7 @@ def test_an_address_of_ipv6_has_brackets(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_missing_rights_are_named(api: NodesApi) -> None:
     api.status = 403
     with pytest.raises(InputError, match=r"403.*`get` and `list` on nodes"):
-        in_cluster.read_nodes("", "")
+        read_nodes("", "")
 
 
 def listed(gpus: int, **labels: dict[str, str]) -> dict:

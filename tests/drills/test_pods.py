@@ -12,11 +12,11 @@ import pytest
 from drills.drill.campaign.command import choose_kinds
 from drills.drill.campaign.in_pods import load_pods
 from drills.faults import KINDS
-from drills.harness.cgroups import NodeGroups, read_hierarchies
 from drills.harness.network import Loopback, Namespaces
 from drills.harness.processes import until
 from drills.job.options import JobOptions
 from outrider.base.errors import InputError
+from testbed.pods.cgroups import NodeGroups, read_hierarchies
 from testbed.pods.cluster import PodCluster
 from testbed.pods.images import DOCKERFILE
 from testbed.pods.manifests import FAILURE_POLICY, chart_values, job_object

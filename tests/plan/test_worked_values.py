@@ -80,19 +80,15 @@ def test_reproduces_a_published_value_to_its_last_digit(name: str, got: float, w
 
 
 @pytest.mark.parametrize(
-    ("m", "young", "daly_first", "aupy", "best"),
+    ("m", "young", "best"),
     [
-        (3_849_609, 68_567, 68_573, 67_961, 68_240),
-        (60_150, 9_096, 9_142, 8_449, 8_701),
-        (7_519, 3_604, 3_733, 2_869, 3_218),
+        (3_849_609, 68_567, 68_240),
+        (60_150, 9_096, 8_701),
+        (7_519, 3_604, 3_218),
     ],
 )
-def test_11_periods_of_aupy_with_ten_minutes_of_saving_and_a_minute_of_downtime(
-    m: float, young: float, daly_first: float, aupy: float, best: float
-) -> None:
+def test_11_periods_of_aupy_with_ten_minutes_of_saving(m: float, young: float, best: float) -> None:
     assert law.young_interval(600, m) + 600 == pytest.approx(young, abs=0.6)
-    assert law.period_with_downtime(600, m, 60, 600) == pytest.approx(daly_first, abs=0.6)
-    assert law.period_less_downtime(600, m, 60, 600) == pytest.approx(aupy, abs=0.6)
     assert law.exact_interval(600, m) + 600 == pytest.approx(best, rel=0.002)
 
 

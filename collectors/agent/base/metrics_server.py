@@ -7,16 +7,14 @@ import socketserver
 import threading
 from collections import Counter
 from hmac import compare_digest
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.metrics import MetricsExposition
 from outrider.base.errors import InputError
 from outrider.base.system.addresses import is_loopback
 from outrider.base.system.gzip_responses import accepts_gzip, to_gzip
-
-if TYPE_CHECKING:
-    from outrider.base.system.tls import ReloadingContext
+lazy from outrider.base.system.tls import ReloadingContext
 
 #: Concurrent scrapes; two Prometheus servers and an operator are three. For a further one, the
 #: address with most connections loses its oldest.

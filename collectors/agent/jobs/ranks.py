@@ -350,7 +350,6 @@ class RankManager:
             being_written=lambda: [rank for rank, _ in self._lost_ranks.running()],
         )
         self.commands = 0
-        self.lost_ranks_written = 0
 
     def adopt(self) -> None:
         """Continue with the ranks of an earlier agent; report those that have exited since."""
@@ -414,7 +413,7 @@ class RankManager:
                 self._report_progress(slot)
         now = self._loop.clock.monotonic()
         self._membership.report(now)
-        self.lost_ranks_written += self._lost_ranks.write_newly_lost()
+        self._lost_ranks.write_newly_lost()
         for rank, order in self._lost_ranks.running():
             self._snapshot_progress.add(self._lost_rank_signal(rank, order, order.step, "writing"))
         self._snapshot_progress.flush(now)
@@ -468,7 +467,7 @@ class RankManager:
                     flush=True,
                 )
             written = self.table.of_attempt(order.job, order.attempt, order.fence, order.launch)
-            self.lost_ranks_written += self._lost_ranks.write(written, order)
+            self._lost_ranks.write(written, order)
             if written and not any(slot.rank.copy_bytes or slot.rank.saves for slot in written):
                 # Ranks that save nothing may end before they report that, and the restart would
                 # wait.
@@ -752,7 +751,7 @@ class RankManager:
         slot.ended = True
         slot.ended_t = self._loop.clock.monotonic()
         self._on_change()
-        self.lost_ranks_written += self._lost_ranks.write_newly_lost()
+        self._lost_ranks.write_newly_lost()
         wait_seconds = LAUNCHER_SECONDS if self._launchers() else 0.0
         side = slot.side()
         slot.finished = side is not None and side.farewell == "end"

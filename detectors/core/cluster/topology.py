@@ -5,14 +5,12 @@ eight ports each, the graph takes some hundred MiB for some seconds, and the arr
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+
+lazy import numpy as np
+lazy import numpy.typing as npt
 
 from outrider.model.fleet import Fleet
 from outrider.model.topology_graph import shared_parts, site_graph
-
-if TYPE_CHECKING:
-    import numpy as np
-    import numpy.typing as npt
 
 #: ("node", name), ("port", node, nic), or ("client", node, where) for a node's use of a mount or
 #: server.
@@ -45,8 +43,6 @@ class Topology:
         )
         if not is_known:
             return
-        import numpy as np
-
         ways = list(shared_parts(site_graph(fleet)))
         self.vertices = sorted({(vertex[0], vertex[1]) for _, way in ways for vertex in way})
         number = {vertex: index for index, vertex in enumerate(self.vertices)}
@@ -85,8 +81,6 @@ class Topology:
 
     def count(self, above: npt.NDArray[np.int32]) -> npt.NDArray[np.int64]:
         """Return the number of rows below each vertex; shape (vertices,), int64."""
-        import numpy as np
-
         counted: npt.NDArray[np.int64] = np.bincount(
             above.ravel(), minlength=len(self.vertices) + 1
         )[: len(self.vertices)]
@@ -94,8 +88,6 @@ class Topology:
 
     def rows(self, parts: Iterable[Part]) -> npt.NDArray[np.int32]:
         """Return the rows of the parts that are known; shape (n,), int32."""
-        import numpy as np
-
         return np.array(
             [row for part in parts if (row := self.row.get(part)) is not None], dtype=np.int32
         )

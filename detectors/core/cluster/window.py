@@ -5,11 +5,9 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Sequence
 from math import ceil, inf
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    import numpy as np
-    import numpy.typing as npt
+lazy import numpy as np
+lazy import numpy.typing as npt
 
 #: Heartbeats from which a node's interval is learnt.
 LEARN_BEATS = 3
@@ -182,8 +180,6 @@ class _Arrays:
     def __init__(
         self, last: array[float], timeout: array[float], judged: bytearray, late: bytearray
     ) -> None:
-        import numpy as np
-
         self.last = np.frombuffer(last, dtype=np.float64)
         self.timeout = np.frombuffer(timeout, dtype=np.float64)
         self.judged = np.frombuffer(judged, dtype=np.bool_)

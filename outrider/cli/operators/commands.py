@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -25,9 +25,7 @@ from outrider.base.command_line.options import (
 from outrider.base.errors import OutriderError
 from outrider.base.shell_commands import outrider_command
 from outrider.config.site import read_config
-
-if TYPE_CHECKING:
-    from detectors.ledger.views import StatusView
+lazy from detectors.ledger.views import StatusView
 
 #: HTTP status: the command is valid but has no effect now.
 CONFLICT = 409

@@ -554,7 +554,7 @@ def try_heartbeat(member: Member, credential: AgentCredential, node: Node) -> Ch
     source = node.address if node.address and not _address_error(node.address) else ""
     reason = "none arrived"
     try:
-        outcome = ask()  # first, because an older witness would count the datagram as forged
+        outcome = ask()
         deadline = time.monotonic() + ARRIVAL_SECONDS
         with socket.socket(address_family(source or member.address), socket.SOCK_DGRAM) as sender:
             sender.bind((source, 0))

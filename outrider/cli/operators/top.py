@@ -9,10 +9,15 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import msgspec
+lazy from rich.box import SIMPLE
+lazy from rich.console import Console, Group
+lazy from rich.live import Live
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from detectors.ledger.views import IncidentView, JobLine, StatusView
 from outrider.base.command_line.options import config_option
@@ -22,13 +27,7 @@ from outrider.base.rank_environment import attempt_text
 from outrider.cli.operators.terminal_output import health_texts, windows_text
 from outrider.config.site import read_config
 from outrider.incidents.outage_text import full_text
-
-if TYPE_CHECKING:
-    from rich.console import Group
-    from rich.table import Table
-    from rich.text import Text
-
-    from detectors.witness.api.client import Client
+lazy from detectors.witness.api.client import Client
 
 #: Samples over which a job's step rate is measured.
 SAMPLES_MAX: Final = 30
@@ -85,8 +84,6 @@ def top(config: Path | None, interval: float, once: bool, as_json: bool) -> int:
 
     Exits 1 if an incident with response `notify` or above is open, or a node has a blind spot.
     """
-    from detectors.witness.api.client import Client
-
     client = Client(read_config(config))
     if as_json or once or not sys.stdout.isatty():
         cluster = read_cluster(client)
@@ -148,9 +145,6 @@ def screen(
         height: lines of the terminal; None for no limit.
         stale: why the data is old, if it is.
     """
-    from rich.console import Group
-    from rich.text import Text
-
     from outrider.base.command_line.escapes import plain
     from outrider.cli.operators.terminal_output import coverage_texts, node_texts
 
@@ -181,8 +175,6 @@ def screen(
 
 
 def _head(status: StatusView, stale: str | None) -> Text:
-    from rich.text import Text
-
     from outrider.base.command_line.escapes import plain
 
     head = Text()
@@ -215,10 +207,6 @@ def _head(status: StatusView, stale: str | None) -> Text:
 
 
 def _jobs_table(jobs: Sequence[JobLine], rates: StepRates, limit: int) -> Table:
-    from rich.box import SIMPLE
-    from rich.table import Table
-    from rich.text import Text
-
     from outrider.base.command_line.escapes import plain
 
     titles = ("job", "attempt", "ranks", "state", "step", "steps/min", "loss")
@@ -254,8 +242,6 @@ def _state_text(job: JobLine) -> str:
 
 def _incident_texts(incidents: Sequence[IncidentView], limit: int, *, wrap: bool) -> list[Text]:
     """Return the most severe incidents; suspicions come last."""
-    from rich.text import Text
-
     from outrider.cli.operators.terminal_output import incident_text
 
     def severity(incident: IncidentView) -> tuple[bool, int]:
@@ -277,9 +263,6 @@ def _run_live(client: Client, interval: float) -> int:
 
     While no witness answers, the last data is shown with its age.
     """
-    from rich.console import Console
-    from rich.live import Live
-
     console = Console()
     rates = StepRates()
     cluster = read_cluster(client)

@@ -3,10 +3,12 @@
 import json
 from collections import defaultdict
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
+lazy import networkx as nx
+lazy from rich.markup import escape
+lazy from rich.tree import Tree
 
 from outrider.base.command_line.options import config_option
 from outrider.base.errors import InputError, MissingExtraError
@@ -16,10 +18,6 @@ from outrider.cli.topology.discovered import DiscoveredSite, to_toml
 from outrider.cli.topology.sources import FORMATS, read_source
 from outrider.model.fleet import Fleet
 from outrider.model.topology_graph import SHARED, Vertex, shared_parts, site_graph
-
-if TYPE_CHECKING:
-    import networkx as nx
-    from rich.tree import Tree
 
 _FORMATS = ", ".join(FORMATS)
 #: click keeps the line breaks of a paragraph that begins with a backspace character.
@@ -197,8 +195,6 @@ def counts(fleet: Fleet, graph: nx.DiGraph[Vertex]) -> dict[str, int]:
 
 def tree(fleet: Fleet) -> Tree:
     """Return the network from its upper switches down, then the other shared parts."""
-    from rich.tree import Tree
-
     graph = site_graph(fleet)
     root = Tree(_summary(counts(fleet, graph)))
     below: dict[Vertex, set[str]] = defaultdict(set)
@@ -240,8 +236,6 @@ def tree(fleet: Fleet) -> Tree:
 
 def _label(text: str) -> str:
     """Return text for one line of a tree, in which nothing is markup."""
-    from rich.markup import escape
-
     return escape(on_one_line(text))
 
 

@@ -54,22 +54,6 @@ WRITE_SECONDS: Final = 2.0
 SPARE_LABEL: Final = "outrider.dev/spare"
 
 
-def read_nodes(selector: str, node: str) -> JsonObject:
-    """Return what is read of the nodes, in the form of `kubectl get nodes -o json`.
-
-    Args:
-        selector: labels that they must have; empty: all nodes.
-        node: only this one; empty: all.
-
-    Raises:
-        InputError: the API refuses, or this is not a pod.
-        OSError: the API does not answer.
-    """
-    watch = NodeWatch(selector, node)
-    watch.read_all()
-    return watch.nodes()
-
-
 def enroll(config: Config, token_file: Path) -> None:
     """Get this node's credential from a witness, and write it to `node_credential_file`.
 

@@ -11,14 +11,12 @@ most others wait.) Counting is one `bincount` over the rows of the failing parts
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+
+lazy import numpy as np
+lazy import numpy.typing as npt
 
 from detectors.core.cluster.topology import Part, Topology, Vertex
 from outrider.model.topology_graph import SHARED
-
-if TYPE_CHECKING:
-    import numpy as np
-    import numpy.typing as npt
 
 #: Causes searched for at once; each takes a pass over all failing parts. If there are more, the
 #: mass-failure circuit breaker is responsible.
@@ -115,8 +113,6 @@ def _table(topology: Topology, kind: str, failing: list[Part], working: list[Par
 
 def _client_table(topology: Topology, failing: list[Part], working: list[Part]) -> _Table:
     """Return the table of clients: above each are its mount and the vertices above its node."""
-    import numpy as np
-
     mounts = sorted({part[2] for part in failing})
     number = {name: index for index, name in enumerate(mounts)}
     none, width = len(topology.vertices), topology.above_row.shape[1]
@@ -144,8 +140,6 @@ def _client_table(topology: Topology, failing: list[Part], working: list[Part]) 
 
 
 def _causes(table: _Table, kind: str) -> list[CommonCause]:
-    import numpy as np
-
     left = np.arange(len(table.parts))
     found: list[CommonCause] = []
     while len(left) >= NODES_MIN and len(found) < CAUSES_MAX:
@@ -165,8 +159,6 @@ def _best(table: _Table, left: npt.NDArray[np.int64], kind: str) -> int | None:
 
     Of several that explain about as many, that is the lowest and smallest one.
     """
-    import numpy as np
-
     above, count = table.above[left], len(table.vertices)
     hit = np.bincount(above.ravel(), minlength=count + 1)[:count]
     pairs = np.unique(
