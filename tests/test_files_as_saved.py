@@ -88,6 +88,7 @@ def test_every_encoding_gives_the_same_result(run, save):
 def test_a_name_is_never_read_in_a_guessed_code_page(run, command, text, name, encoding):
     status, out, errors = run(f"{command} a", a=text.format(name).encode(encoding))
     assert (status, out, len(errors.splitlines())) == (2, "", 1) and "is not UTF-8 text" in errors
+    assert "iconv -f ENCODING" in errors  # converting from a wrong one often succeeds
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "gb18030", "utf-16-le", "utf-16-be"])

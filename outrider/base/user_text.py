@@ -31,7 +31,10 @@ def decode(content: bytes) -> str:
 def check_decoded(values: object, file: str) -> None:
     """Raise InputError if what was parsed from a file has bytes that `decode` could not read."""
     if word := _UNDECODED_WORD.search(repr(values)):
-        advice = "save the file as UTF-8, or convert it, as with `iconv -f GB18030 -t UTF-8`"
+        advice = (
+            "save the file as UTF-8, or convert it with `iconv -f ENCODING -t UTF-8`, "
+            "where ENCODING is the one it has, such as CP1252 or GB18030"
+        )
         raise InputError(f"{word[0]!r} is not UTF-8 text: {advice}", file=file)
 
 
