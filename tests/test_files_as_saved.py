@@ -342,8 +342,9 @@ def test_a_tree_and_blocks_are_both_read_and_other_topologies_are_named(tmp_path
         (TREE.replace("switch: ", "name: "), ":5: an entry needs `switch`"),
         (TREE.replace("n[1-2],n5", "{a: b}"), "is not a list of topologies: .*nodes"),
         ("- topology: " + "[" * 900, "too deeply nested"),
+        (TREE + "  unused: " + "[" * 101 + "]" * 101, "too deeply nested"),
     ],
-    ids=["tab", "twice", "unnamed", "type", "nested"],
+    ids=["tab", "twice", "unnamed", "type", "nested", "just-too-deep"],
 )
 def test_bad_yaml_is_named(tmp_path, text, message):
     with pytest.raises(InputError, match=message):

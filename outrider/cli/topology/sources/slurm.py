@@ -14,7 +14,7 @@ lazy import yaml
 
 from outrider.base.errors import InputError
 from outrider.base.hostlist import expand
-from outrider.base.system.nesting import TOO_DEEP
+from outrider.base.system.nesting import TOO_DEEP, TooDeepError, decode_within_limit
 from outrider.cli.topology.discovered import DiscoveredSite
 
 #: Most pairs of (switch or block, member) in one file; the largest sites have some 10,000 switches
@@ -131,7 +131,7 @@ def _load_yaml(text: str, file: str) -> list[_Topology]:
             return mapping | {"line": node.start_mark.line + 1}
 
     try:
-        documents = yaml.load_all(text, Loader)
+        documents = decode_within_limit(lambda text: list(yaml.load_all(text, Loader)), text)
         lists = msgspec.convert(list(filter(None, documents)), list[list[_Topology]])
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else None
@@ -139,7 +139,7 @@ def _load_yaml(text: str, file: str) -> list[_Topology]:
     except (yaml.YAMLError, msgspec.ValidationError) as error:
         reason = str(error).partition("\n")[0].replace("$[0]", "$")
         raise InputError(f"is not a list of topologies: {reason}", file=file) from None
-    except RecursionError:
+    except TooDeepError:
         raise InputError(TOO_DEEP, file=file) from None
     return [topology for topologies in lists for topology in topologies]
 
