@@ -140,6 +140,14 @@ class MainGroup(SuggestingGroup):
         """Return the names of all commands."""
         return sorted({*super().list_commands(ctx), *find_entry_points()} - GENERATORS.keys())
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Return the name of a command, the command, and its arguments."""
+        if args[0] in GENERATORS and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean 'generate {args[0]}'?")
+        return super().resolve_command(ctx, args)
+
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a command by name."""
         if cmd_name in GENERATORS:

@@ -76,6 +76,15 @@ def test_generate_has_the_options_of_each_generator(name: str) -> None:
             assert parameter.opts[0] in text
 
 
+def test_a_generator_without_generate_gets_the_whole_command(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with pytest.raises(SystemExit) as ended:
+        main(["rules", "out"])
+    assert ended.value.code == 2
+    assert "Did you mean 'generate rules'?" in capsys.readouterr().err
+
+
 def test_generate_rejects_an_unknown_generator(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(["generate", "nothing"])
