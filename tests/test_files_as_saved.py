@@ -88,6 +88,7 @@ def test_every_encoding_gives_the_same_result(run, save):
 def test_a_name_is_never_read_in_a_guessed_code_page(run, command, text, name, encoding):
     status, out, errors = run(f"{command} a", a=text.format(name).encode(encoding))
     assert (status, out, len(errors.splitlines())) == (2, "", 1) and "is not UTF-8 text" in errors
+    assert "iconv -f ENCODING" in errors  # converting from a wrong one often succeeds
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "gb18030", "utf-16-le", "utf-16-be"])
@@ -341,8 +342,9 @@ def test_a_tree_and_blocks_are_both_read_and_other_topologies_are_named(tmp_path
         (TREE.replace("switch: ", "name: "), ":5: an entry needs `switch`"),
         (TREE.replace("n[1-2],n5", "{a: b}"), "is not a list of topologies: .*nodes"),
         ("- topology: " + "[" * 900, "too deeply nested"),
+        (TREE + "  unused: " + "[" * 101 + "]" * 101, "too deeply nested"),
     ],
-    ids=["tab", "twice", "unnamed", "type", "nested"],
+    ids=["tab", "twice", "unnamed", "type", "nested", "just-too-deep"],
 )
 def test_bad_yaml_is_named(tmp_path, text, message):
     with pytest.raises(InputError, match=message):
