@@ -58,7 +58,7 @@ class Site:
         )
         path = self.folder / "site.toml"
         path.write_text(
-            f'[site]\nformat = 2\nname = "mass"\nmode = "act"\n{nodes}'
+            f'[site]\nname = "mass"\nmode = "act"\n{nodes}'
             + watch_settings(self.folder, members, ledger, own_credentials=True)
             + webhook_settings(self.folder, "all", url)
         )

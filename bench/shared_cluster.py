@@ -54,7 +54,7 @@ class SharedCluster:
         )
         self.witness = SteppedWitness(
             folder,
-            f'[site]\nformat = 2\nmode = "act"\n[fleet]\nspares = {self._spares}\n{fleet}',
+            f'[site]\nmode = "act"\n[fleet]\nspares = {self._spares}\n{fleet}',
             clock,
             rows_max,
         )

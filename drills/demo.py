@@ -107,7 +107,7 @@ def prepare(folder: Path) -> Path:
     path = folder / "outrider.toml"
     path.write_text(
         f"# Written by `outrider up --demo`: an emulated fleet.\n"
-        f'[site]\nformat = 2\nname = "demo"\nmode = "act"\n\n{POLICY}\n{TEAMS}\n'
+        f'[site]\nname = "demo"\nmode = "act"\n\n{POLICY}\n{TEAMS}\n'
         f'[agent]\nmetrics_address = "node"\nmetrics_port = {free_port()}\n'
         f"[alerts]\nmetrics_port = {free_port()}\n"
         f"[fleet]\nspares = [{spares}]\n{nodes}\n"

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import tomllib
+import warnings
 from importlib.metadata import entry_points
 from pathlib import Path
 
@@ -122,7 +123,6 @@ def attributes_set_in(node: ast.AST) -> set[str]:
 
 
 @pytest.mark.xdist_group("frameworks")
-@pytest.mark.filterwarnings("ignore")  # the frameworks warn when they are imported
 def test_no_class_sets_a_private_attribute_of_a_foreign_base() -> None:
     """A release of Python or of a library may add one, as 3.14 added `Thread._context`."""
     packages = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
@@ -137,7 +137,10 @@ def test_no_class_sets_a_private_attribute_of_a_foreign_base() -> None:
             if not (own := {name for name in attributes_set_in(node) if name.startswith("_")}):
                 continue
             module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-            for base in getattr(importlib.import_module(module), node.name).__mro__:
+            # transformers and what it loads warn of each other when they are imported.
+            with warnings.catch_warnings(action="ignore" if "integrations" in module else "error"):
+                kind = getattr(importlib.import_module(module), node.name)
+            for base in kind.__mro__:
                 if base.__module__.split(".")[0] not in packages:
                     bases.add(base)
                     names = {*vars(base), *getattr(base, "__static_attributes__", ())}

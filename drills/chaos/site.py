@@ -74,7 +74,7 @@ def write_config(
     ticks = "[witness]\ntick_seconds = 0.5\nstall_seconds = 1.0\njournal_bytes_max = 0\n"
     path = folder / "site.toml"
     path.write_text(
-        f'[site]\nformat = 2\nname = "chaos"\nmode = "{story.mode}"\n{story.settings}'
+        f'[site]\nname = "chaos"\nmode = "{story.mode}"\n{story.settings}'
         f"[fleet]\nspares = {[*story.spares]}\n"
         + "".join(_node_settings(node, story.gpus) for node in story.nodes)
         + watch.replace("[witness]\n", ticks)

@@ -163,8 +163,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         stalled: take the ranks' stacks and flight records in place of a copy (`copy`).
         replay: what the job's later attempts do (`drop`).
         launch: the job's id; None: any job of that name.
-        broken: whether this node is broken, for its launchers (`hold` of no job, which releases
-            before 0.4 pass on and ignore).
+        broken: whether this node is broken, for its launchers (in a `hold` of no job).
     """
 
     number: int

@@ -151,7 +151,7 @@ class LargeSite:
         )
         path = folder / "site.toml"
         path.write_text(
-            f'[site]\nformat = 2\nname = "large"\nmode = "act"\n'
+            f'[site]\nname = "large"\nmode = "act"\n'
             f"[detection]\ncompile_seconds = {hang_seconds}\n"  # the job compiles nothing
             f"[policy.jobs.{JOB}]\nhang_seconds = {hang_seconds}\n{nodes}"
             f"{watch_settings(folder, self.members, ledger, own_credentials=True)}"

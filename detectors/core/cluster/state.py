@@ -226,7 +226,7 @@ class ClusterState:
     def gpus_of(self, state: JobState, node: str) -> JobGpus:
         """Return the GPUs of a node that a job is known to use."""
         jobs = self._job_gpus.get(node, {})
-        return jobs.get(state.key) or jobs.get(state.name, _NO_GPUS)  # older agents: no id
+        return jobs.get(state.key) or jobs.get(state.name, _NO_GPUS)  # stored journals may lack ids
 
     def _uuid_of(self, state: JobState, rank: int) -> str | None:
         return self.gpus_of(state, state.slots[rank][0]).of_rank.get(rank)

@@ -77,7 +77,7 @@ class OperatorCommands:
         return decisions + self._jobs.note_false_alarm(incident, now)
 
     def _job(self, target: str) -> JobState | None:
-        """Return the job with a key. A witness of an earlier release sends a name."""
+        """Return the job with a key. A command that an earlier release has stored has a name."""
         named = self.store.cluster.named(target)
         active = [state for state in named if not state.is_inactive] or named[-1:]
         return self.store.cluster.jobs.get(target) or (active[0] if len(active) == 1 else None)

@@ -40,7 +40,7 @@ class WaitChanges(msgspec.Struct, frozen=True):
 
 
 class _Holder(msgspec.Struct, frozen=True):
-    """What the ranks of a node report about the places of their state. Older SDKs report none.
+    """What the ranks of a node report about the places of their state.
 
     Attributes:
         partner: the node that keeps its copies.
