@@ -30,7 +30,9 @@ def spans_of(body: bytes) -> dict[str, Any]:
 
     def ids(record: dict[str, Any]) -> dict[str, Any]:
         keys = record.keys() & {"traceId", "spanId", "parentSpanId"}
-        return record | {key: base64.b64encode(bytes.fromhex(record[key])).decode() for key in keys}
+        return record | {
+            key: base64.urlsafe_b64encode(bytes.fromhex(record[key])).decode() for key in keys
+        }
 
     request = ParseDict(json.loads(body, object_hook=ids), ExportTraceServiceRequest())
     return {span.name: span for span in request.resource_spans[0].scope_spans[0].spans}

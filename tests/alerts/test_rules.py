@@ -93,7 +93,7 @@ def test_promtool_accepts_rules_and_unit_tests(
     assert "SUCCESS" in run(promtool, "test", "rules", "outrider.rules.test.yml", cwd=written)
     text = (written / "outrider.rules.test.yml").read_text()
     for key in FAULTS.keys() - {"job.planned_stop"}:
-        assert text.count(f'alertname: "{alert_name(key)}"') == 5
+        assert text.count(f"alertname: {alert_name(key)}\n") == 5
 
 
 @pytest.mark.real

@@ -10,7 +10,7 @@ from collectors.agent.copies.partner import PartnerSettings
 from collectors.agent.copies.partner_store import CopyStore
 from outrider.config.agent import AgentSection
 from outrider.protocol.area import area_bytes
-from outrider.snapshots.copy_budget import MemoryUse, why_over_budget
+from outrider.protocol.copy_budget import MemoryUse, why_over_budget
 
 
 def node_with(tmp_path, areas):

@@ -29,6 +29,7 @@ from testbed.console_site import (
 pytestmark = pytest.mark.real
 pytest.importorskip("selenium", reason="selenium is not installed")
 from console_browser import Keys, User  # noqa: E402  # it imports selenium
+from selenium.webdriver.support.select import Select  # noqa: E402
 
 AXE = (Path(__file__).parent / "vendor" / "axe.min.js").read_text(encoding="utf-8")
 MARKUP = '<img src=x onerror="window.hacked=1"><b>n7</b>'
@@ -379,7 +380,7 @@ def test_a_node_has_charts_of_its_errors(operator: User) -> None:
 def test_the_audit_is_filtered_by_kind_text_and_time(operator: User, stage: ConsoleSite) -> None:
     stage.audit({"who": "ada", "what": "ack", "wall": "2020-01-01T00:00:00.000Z"})
     operator.go("#/audit").sees("4 found")
-    operator.find("#what option[value=ack]").click()
+    Select(operator.find("#what")).select_by_visible_text("ack")
     operator.sees("2 found")
     operator.find("#range option[value='3600']").click()
     operator.sees("1 found")

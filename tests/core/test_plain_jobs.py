@@ -636,25 +636,6 @@ def test_a_node_is_only_drained_while_a_neighbour_without_ranks_may_work(cluster
     assert "quarantine n1" in orders(cluster)
 
 
-@pytest.mark.parametrize(
-    ("has_sdk", "power_off_seconds", "ended"),
-    [(False, 0, []), (False, 6, ["a"]), (False, 60, ["a"]), (True, 0, ["a"])],
-)
-def test_silence_alone_ends_no_plain_job(cluster, has_sdk, power_off_seconds, ended):
-    start(cluster, "a", 2)
-    if has_sdk:
-        send(cluster, "phase", "a", "train")
-    cluster.run(2)
-    cluster.silence("n1")
-    if power_off_seconds:
-        cluster.run(power_off_seconds)
-        cluster.signal("power", node="n1", value="off")
-    cluster.run(120)
-    assert "node.lost" in {incident.fault for incident in cluster.council.open.values()}
-    assert restarted(cluster) == ended
-    assert "quarantine n1" in orders(cluster)
-
-
 @pytest.mark.parametrize("is_selected", [False, True])
 def test_a_job_that_its_scheduler_has_ended_comes_back_only_if_it_is_selected(cluster, is_selected):
     selectors = [{"mode": "act", "users": ["ada"]}] * is_selected

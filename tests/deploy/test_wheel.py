@@ -79,7 +79,7 @@ def test_the_wheel_has_namespace_packages_lower_bounds_and_all_extras(installed:
     }
     assert [path.parent.name for path in installed.glob("*/__init__.py")] == ["outrider"]
     wheel = PathDistribution(next(installed.glob("*.dist-info")))
-    extras = {"fast", "cli", "agent", "dcgm", "witness", "notify", "grafana", "drills"}
+    extras = {"dcgm", "notify", "grafana", "drills"}
     assert set(wheel.metadata.get_all("Provides-Extra", [])) == extras
     plain = [
         requirement

@@ -26,9 +26,9 @@ from outrider.base.system.host_memory import free_bytes
 from outrider.base.system.linux import fix_size, has_fixed_size, memory_file
 from outrider.model.job_keys import job_key
 from outrider.protocol import area, cells, progress_page
+from outrider.protocol.copy_budget import MemoryUse, unused_claims, use_of, why_over_budget
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import JobOwner
-from outrider.snapshots.copy_budget import MemoryUse, unused_claims, use_of, why_over_budget
 
 #: Bound against a runaway program; more than any node has. One user gets at most half, the next one
 #: half of the rest.

@@ -17,8 +17,8 @@ from collectors.agent.copies.partner_messages import PIECE_BYTES
 from collectors.runtime.files import replace_file
 from outrider.base.system.host_memory import free_bytes
 from outrider.protocol import area
+from outrider.protocol.copy_budget import unused_claims, use_of, why_over_budget
 from outrider.protocol.wire import UNREADABLE
-from outrider.snapshots.copy_budget import unused_claims, use_of, why_over_budget
 
 #: Part of the file system for the copies of one sender. This node's ranks of the same job need
 #: about as much as the sender's, so a job that fits stays below it.

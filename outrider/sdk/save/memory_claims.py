@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from outrider.base.rank_environment import node_ranks_of
-from outrider.snapshots.copy_budget import MemoryUse, why_over_budget
+from outrider.protocol.copy_budget import MemoryUse, why_over_budget
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.rank_states import check_own_folder, local_folder
 

@@ -24,12 +24,6 @@ def calls_for_restart(incident: Incident) -> bool:
     return incident.response == "restart" and has_effect and incident.state in CONFIRMED
 
 
-def _is_silence(incident: Incident) -> bool:
-    """Return whether a host counts as lost although neither its kernel nor its power shows that."""
-    is_proven = any(piece.kind in ("kernel", "power") for piece in incident.evidence)
-    return FAULTS[incident.fault].loses_host and not is_proven
-
-
 def _is_shared_storage(incident: Incident) -> bool:
     return (
         "failed_start" in FAULTS[incident.fault].explains
@@ -87,15 +81,9 @@ class RestartNeeds:
         return incident.jobs.get(state.key, -1) >= attempt
 
     def may_stay(self, incident: Incident, state: JobState) -> bool:
-        """Return whether a job may run on. A pause is no sign that it was hit.
-
-        It is beside a broken GPU, or it is a plain job whose node is only silent. That one has no
-        fence: a second copy would write its files while the first still does.
-        """
+        """Return whether a job runs on beside a broken GPU. A pause is no sign that it was hit."""
         outage = self._outages.of(state)
-        is_unproven = _is_silence(incident) and self.is_plain(state)
-        is_spared = is_bystander(incident, state.key) or is_unproven
-        return is_spared and (outage is None or outage.kind == "hang")
+        return is_bystander(incident, state.key) and (outage is None or outage.kind == "hang")
 
     def is_plain(self, state: JobState) -> bool:
         """Return whether a job has been plain in all its attempts."""
