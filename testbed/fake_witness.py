@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
+from detectors.witness.api.agents import EXPAND
 from outrider.protocol import wire
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, decode_batch
@@ -127,7 +128,8 @@ class FakeWitness:
             self.received_bytes += len(body) + sum(
                 len(name) + len(value) + 4 for name, value in headers.items()
             )
-            self.signals += batch
+            for signal in batch:
+                self.signals += EXPAND[signal.kind](signal) if signal.kind in EXPAND else [signal]
             self.changed.notify_all()
         return 200, wire.encode_acknowledgement(batch[-1].id)
 

@@ -44,7 +44,8 @@ _CHECK = {
     step_summaries.STEPS: step_summaries.check,
     restart_summaries.RANKS: restart_summaries.check,
 }
-_EXPAND = {
+#: Kind of a summary -> what returns the signals of its ranks.
+EXPAND = {
     step_summaries.STEPS: step_summaries.expand,
     restart_summaries.RANKS: restart_summaries.expand,
 }
@@ -188,7 +189,7 @@ def pass_on(
     sink: Callable[[Signal], None], rights: NodeRights | None, sender: str | None, signal: Signal
 ) -> None:
     """Give `sink` what an agent may report with a signal; of a summary, that of each rank."""
-    expand = _EXPAND.get(signal.kind)
+    expand = EXPAND.get(signal.kind)
     for single in expand(signal) if expand else (signal,):
         for admitted in rights.admit(sender, single, signal.t) if rights else (single,):
             sink(admitted)
@@ -309,7 +310,7 @@ class AgentRoutes:
             raise Refusal(400, "format", f"not a batch of signals: {error}") from None
         added = max(0, len(signals) - count)
         for signal in signals:
-            if signal.kind in _EXPAND:
+            if signal.kind in EXPAND:
                 added += len(signal.data["ranks"]) - 1
         if self._can_shed:  # steps must not keep faults out
             self._limit.refund(sum(map(may_wait, signals)))
