@@ -303,7 +303,11 @@ def _groups(config: dict[Any, Any]) -> tuple[dict[str, tuple[int, ...]], dict[st
                 if number is not None
             )
         members[_key(key)] = found
-        names[_key(key)] = _text(value.get("desc")) or _text(value.get("name")) or _key(key)
+        # torch describes a group as `undefined` unless its maker has given `group_desc`.
+        description = _text(value.get("desc"))
+        names[_key(key)] = (
+            (description != "undefined" and description) or _text(value.get("name")) or _key(key)
+        )
     return members, names
 
 
