@@ -23,7 +23,7 @@ from detectors.ledger.views import read_leader_state, read_view
 from detectors.witness.intake.scheduler_stops import SchedulerStops
 from detectors.witness.status.metrics import listed_job_states
 from drills.harness.core_cluster import Cluster, small_fleet
-from outrider.config.policy import Policy
+from outrider.config.policy import Policy, ScopeRule
 from outrider.incidents import WitnessView
 from outrider.signals import Signal
 
@@ -475,7 +475,7 @@ def test_jobs_that_fail_together_do_not_each_cost_a_view_of_all_jobs():
 
 async def test_no_approval_is_asked_for_once_slurm_has_forgotten_a_failed_job():
     scheduler = Scheduler("s")
-    site = Site(scheduler, policy=Policy(mode="advise"))
+    site = Site(scheduler, policy=Policy(mode="advise", jobs={"s0": ScopeRule()}))
     (job,) = scheduler.jobs = [site.start_ranks(0)]
     await site.follow(10)
     site.signal("xid", node=job.nodes[0], gpu=0, value=79)
