@@ -149,7 +149,8 @@ env-dev: $(VENV)/.dev
 $(VENV)/bin/python:
 	$(if $(shell $(PYTHON) -c 'import sys; print("" if sys.version_info < (3, 15) else 1)'),,$(error Outrider needs Python 3.15 or newer, and $(PYTHON) is older; set PYTHON=PATH))
 	@echo "Making the environment in $(VENV) with $(PYTHON) .."
-	$(PYTHON) -m venv $(VENV)
+	@# By the interpreter's real path: a link to it may be in a home folder that other users cannot enter.
+	"$$($(PYTHON) -c 'import os, sys; print(os.path.realpath(sys.executable))')" -m venv $(VENV)
 
 $(VENV)/.torch: | $(VENV)/bin/python
 	@echo "Installing $(TORCH) (a download of 3 GB; the README says how to take the CPU build) .."

@@ -76,7 +76,8 @@ def archives(folder: Path) -> dict[str, Path]:
 def write_base(base: Path) -> None:
     """Write a root file system with this Python, a shell, and the libraries of both."""
     python = Path(sys.executable).resolve()
-    library = Path(sysconfig.get_path("stdlib"))
+    # Python looks for it beside its real path, and pyenv, for one, reaches that by a link.
+    library = Path(sysconfig.get_path("stdlib")).resolve()
     shutil.copytree(library, f"{base}{library}", ignore=shutil.ignore_patterns(*_UNUSED))
     # Bytecode has its source's time in whole seconds, and buildah would round some up.
     for source in Path(f"{base}{library}").rglob("*.py"):
