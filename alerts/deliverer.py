@@ -3,7 +3,7 @@
 Delivery is at least once, in the order that each row's `after` demands, with back-off and a
 circuit breaker for each target. Only the holder of the lease `deliverer` sends; others stand by.
 A row keeps its id over all attempts, so that receivers can drop repeats. A page is retried for as
-long as its alert is open.
+long as its alert is open, and a node's removal for as long as it is wanted.
 """
 
 import asyncio
@@ -107,6 +107,10 @@ PAGER_ERROR_SECONDS: Final = 3600.0
 PAGE: Final = "incident.confirmed"
 #: Longest wait between two attempts of a page, seconds.
 PAGE_RETRY_SECONDS: Final = 30.0
+#: Actions that close a node, and the longest wait between two attempts of one whose target is away,
+#: seconds: a scheduler that returns must hear of the node before it starts a job there.
+REMOVALS: Final = ("drain", "quarantine")
+REMOVAL_RETRY_SECONDS: Final = 1.0
 #: How long one search for undelivered pages serves, seconds.
 UNDELIVERED_SECONDS: Final = 10.0
 #: The sections of the configuration that a deliverer reads at its start.
@@ -173,9 +177,7 @@ async def _count_dead_letters(rows: Sequence[OutboxRow], ledger: Ledger) -> int:
     """
     count = sum(row.is_dead_letter for row in rows)
     of_unknown_nodes = [
-        row
-        for row in rows
-        if row.action in ("quarantine", "drain") and row.detail.reason_code == "no_such_node"
+        row for row in rows if row.action in REMOVALS and row.detail.reason_code == "no_such_node"
     ]
     if not of_unknown_nodes:
         return count
@@ -282,11 +284,13 @@ class Route:
     Attributes:
         overdue_breaker: for pages beyond `attempts_max`. One that the target never accepts must
             not hold back its other messages.
+        removal_breaker: for drains and quarantines, which no other message may hold back.
     """
 
     sender: Sender
     breaker: CircuitBreaker
     overdue_breaker: CircuitBreaker
+    removal_breaker: CircuitBreaker
     in_flight: int = 0
 
     def is_overdue(self, row: OutboxRow) -> bool:
@@ -295,6 +299,8 @@ class Route:
 
     def breaker_of(self, row: OutboxRow) -> CircuitBreaker:
         """Return the breaker that admits the row."""
+        if row.action in REMOVALS:
+            return self.removal_breaker
         return self.overdue_breaker if self.is_overdue(row) else self.breaker
 
     def accepts(self, kind: str) -> bool:
@@ -321,7 +327,10 @@ class Deliverer:
         seconds = self.settings.breaker_seconds
         self.routes = {
             sender.name: Route(
-                sender, CircuitBreaker(failures, seconds), CircuitBreaker(failures, seconds)
+                sender,
+                CircuitBreaker(failures, seconds),
+                CircuitBreaker(failures, seconds),
+                CircuitBreaker(failures, min(seconds, REMOVAL_RETRY_SECONDS)),
             )
             for sender in self.senders
         }
@@ -584,6 +593,9 @@ class Deliverer:
                     f" `{outrider_command('outbox enable', row.target)}`"
                 )
                 await self._mark_dead(row, reason, "gone")
+            elif removal := await self._undelivered_removal(row):
+                if removal.error != row.error:
+                    await self.ledger.mark_failed(row.id, removal.error, 0.0)
             elif self._may_send():
                 started = time.monotonic()
                 attempt = await self._send(route, row)
@@ -591,6 +603,17 @@ class Deliverer:
                 await self._record(row, route, attempt)
         except LedgerError as error:
             log.warning("ledger_unreachable", error=str(error), row=row.id)
+
+    async def _undelivered_removal(self, row: OutboxRow) -> OutboxRow | None:
+        """Return what a restart waits for, also past its deadline: it must not get that node."""
+        if row.type != RESTART or not row.after:
+            return None
+        rows = await self.ledger.list_rows(incident=row.incident)
+        removals = [other for other in rows if other.action in REMOVALS]
+        if not any(other.decision_id in row.after for other in removals):
+            return None
+        own = (other for other in removals if other.target == row.target)
+        return next((other for other in own if other.state in ("pending", "failed")), None)
 
     async def _send(self, route: Route, row: OutboxRow) -> Attempt:
         try:
@@ -615,7 +638,7 @@ class Deliverer:
         """Return the outcome of an order that the records no longer ask for."""
         now = time.monotonic()
         is_late = now >= row.deadline - row.deadline_seconds + LATE_SECONDS
-        if not (row.type == RESTART or (is_late and row.action in ("quarantine", "drain"))):
+        if not (row.type == RESTART or (row.action in REMOVALS and (is_late or row.attempts))):
             return None
         try:
             order = read_message(row.body).data
@@ -629,10 +652,14 @@ class Deliverer:
             return None  # the order is newer than they are
         about = job_key(order.job or "", order.launch) if row.type == RESTART else order.node or ""
         attempt = order.attempt or 0
-        is_wanted = not is_late or records.wants(row.action, about, attempt)
-        if is_wanted and not (
-            row.type == RESTART and records.is_withdrawn(about, attempt, row.decision_id)
-        ):
+        if row.type == RESTART:
+            is_replaced = records.is_withdrawn(about, attempt, row.decision_id)
+        else:
+            is_replaced = records.is_repeated(
+                row.incident, f"{row.action} {about}", row.decision_id
+            )
+        may_be_unwanted = is_late or row.type != RESTART
+        if not is_replaced and (not may_be_unwanted or records.wants(row.action, about, attempt)):
             return None
         code = "old_attempt" if row.type == RESTART else "old_fence"
         reason = f"{about} no longer needs this order"
@@ -722,13 +749,15 @@ class Deliverer:
         may_pass = attempt.outcome == "retry" or (
             attempt.outcome == "refused" and isinstance(route.sender, Pager)
         )
-        persists = may_pass and await self._is_open_page(row)
+        is_away = row.action in REMOVALS and attempt.reason_code in ("unreachable", "timeout")
+        persists = may_pass and (is_away or await self._is_open_page(row))
         is_last = not persists and (
             attempt.outcome != "retry" or row.attempts + 1 >= route.sender.attempts_max
         )
         if is_last and (isinstance(route.sender, SchedulerSender) or row.action == "repair"):
             self._events.add(row, attempt)
-        audit = (delivery_entry(row, attempt),)
+        is_routine = is_away and row.attempts >= route.sender.attempts_max
+        audit = () if is_routine else (delivery_entry(row, attempt),)
         match attempt.outcome:
             case "accepted":
                 detail = msgspec.structs.replace(
@@ -738,7 +767,8 @@ class Deliverer:
             case _ if not is_last:
                 wait = attempt.retry_seconds
                 if wait is None:
-                    wait = self._backoff(row.attempts, PAGE_RETRY_SECONDS if persists else inf)
+                    longest = REMOVAL_RETRY_SECONDS if is_away else PAGE_RETRY_SECONDS
+                    wait = self._backoff(row.attempts, longest if persists else inf)
                 await self.ledger.mark_failed(row.id, attempt.reason, wait, audit)
             case _:
                 detail = msgspec.structs.replace(attempt.detail, reason_code=attempt.reason_code)

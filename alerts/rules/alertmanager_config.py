@@ -17,6 +17,7 @@ from outrider.base.json_types import JsonObject
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig, Receiver
 from outrider.config.site import SiteSection, read_config
+from outrider.config.targets import with_own_errors
 from outrider.model.site_health import unreached_problem
 
 RULES: Final = "outrider.rules.yml"
@@ -156,7 +157,8 @@ def _route(settings: AlertsConfig) -> JsonObject:
         pattern = "|".join(_pattern(job) for job in settings.silent_jobs)
         routes.append({"matchers": [_matches("job", pattern), 'level="job"'], "receiver": NOBODY})
     for receiver in settings.receivers:
-        matchers = [f'severity=~"{"|".join(receiver.severities)}"']
+        severities = with_own_errors(receiver.severities, is_owner=bool(receiver.owners))
+        matchers = [f'severity=~"{"|".join(severities)}"']
         if receiver.owners:
             matchers.append(_matches("owner", "|".join(map(re.escape, receiver.owners))))
         routes.append({"matchers": matchers, "receiver": receiver.name, "continue": True})

@@ -272,7 +272,12 @@ class SharedNodes(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SchedulerEvent:
-    """What has happened to some nodes and jobs. `jobs`: their keys; `reason`: in CamelCase."""
+    """What has happened to some nodes and jobs.
+
+    Attributes:
+        reason: in CamelCase.
+        jobs: their keys; `owner_text`: one sentence for their owners, if something was done.
+    """
 
     id: str
     reason: str
@@ -280,6 +285,7 @@ class SchedulerEvent:
     is_warning: bool
     nodes: Collection[str]
     jobs: Collection[str]
+    owner_text: str = ""
 
 
 @runtime_checkable

@@ -12,9 +12,10 @@ import structlog
 from alerts.redact import Redactor
 from alerts.schedulers.base import EventRecorder, SchedulerError, SchedulerEvent
 from alerts.sender import Attempt
-from alerts.webhook_schema import read_message
+from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import Ledger, LedgerError, OutboxRow
 from outrider.base.errors import InputError
+from outrider.catalogue.faults import MACHINE_CULPRITS
 from outrider.model.job_keys import job_key
 
 #: Events that wait; more are dropped.
@@ -29,6 +30,9 @@ _REASONS: Final = {
     "repair": "Repair",
     "restart": "Restart",
 }
+
+_CLOSED: Final = "the node takes no new jobs"
+_DONE: Final = {"drain": _CLOSED, "quarantine": _CLOSED, "restart": "restarted"}
 
 log = structlog.get_logger()
 
@@ -65,11 +69,13 @@ class EventQueue:
         data = read_message(row.body).data
         nodes = [data.node or data.subject.node]
         jobs = [job_key(data.job, data.launch)] if data.job else [*data.job_keys]
-        if outcome is None and (stored := await self._ledger.incident(row.incident)):
+        if row.action != "restart" and (stored := await self._ledger.incident(row.incident)):
             incident = stored.view()
-            nodes += incident.out_of_service
+            nodes += incident.out_of_service if outcome is None else ()
             jobs += incident.details.job_keys or ()
+            jobs += incident.details.bystanders or ()
         has_failed = outcome is not None and outcome.outcome != "accepted"
+        is_done = outcome is not None and outcome.reason_code == "done"
         text = outcome.reason if outcome else data.explanation
         incident_text = f"{data.fault}, incident {row.incident[:8]}: " if data.fault else ""
         return SchedulerEvent(
@@ -79,4 +85,16 @@ class EventQueue:
             is_warning=has_failed or row.action == "page",
             nodes=set(filter(None, nodes)),
             jobs=set(jobs),
+            owner_text=_owner_text(row.action, data) if is_done else "",
         )
+
+
+def _owner_text(action: str, data: Data) -> str:
+    """Return what has hit a job, and what was done. It names nothing of other users."""
+    done = _DONE.get(action, "")
+    if data.culprit not in MACHINE_CULPRITS:
+        return f"{done} after {data.fault}" if action == "restart" else ""
+    subject = data.subject
+    part = subject.nic or (f"GPU {subject.gpu}" if subject.gpu is not None else "")
+    place = " of ".join(filter(None, (part, subject.node))) or "a node"
+    return done and f"{place} has failed ({data.fault}); not your fault; {done}"

@@ -144,7 +144,7 @@ class HostsScheduler:
                 if job.fence < order.fence or job.stage == "running":
                     job = self._next_attempt(state, name, job, order)
                     self._write_job(state, name, job)
-            lost = {item.from_ for item in order.replace}
+            lost = set() if order.end_first else {item.from_ for item in order.replace}
             await self._run_all(self._target.stop, name, job, dict.fromkeys(job.old), may_fail=lost)
             yield 0.0
             job = self._set_stage(name, job, "starting")

@@ -104,6 +104,8 @@ class KubeNodes:
 
     async def lost_nodes(self, order: Data) -> set[str]:
         """Return the nodes that a job leaves, and whose kubelets are not waited for."""
+        if order.end_first:
+            return set()
         lost = order.faulty_nodes()
         for name in sorted({item.from_ for item in order.replace} - lost):
             with contextlib.suppress(Missing):

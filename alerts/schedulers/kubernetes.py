@@ -173,8 +173,10 @@ class KubernetesScheduler(KubeNodes):
     async def record(self, event: SchedulerEvent) -> None:
         jobs = (self._jobs.known(name_of(key), id_of(key)) for key in event.jobs)
         own = [job for job in jobs if job and job.namespace in self._target.namespaces]
-        for about in (*map(node_object, event.nodes), *own):
+        for about in map(node_object, event.nodes):
             await write_event(self._api, about, event)
+        for job in own:
+            await write_event(self._api, job, replace(event, text=event.owner_text or event.text))
 
     def _may_read(self, namespace: str) -> bool:
         is_name = LABEL_VALUE.fullmatch(namespace) is not None  # a job reports it itself

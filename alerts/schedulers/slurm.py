@@ -12,6 +12,7 @@ it belongs to the same submission, and sets `OUTRIDER_ATTEMPT` to `$((SLURM_REST
 """
 
 import asyncio
+import contextlib
 import re
 import time
 import zlib
@@ -29,6 +30,8 @@ from alerts.schedulers.base import (
     NodeState,
     RestartSteps,
     SchedulerError,
+    SchedulerEvent,
+    TimedOrder,
     by_known_keys,
     job_over,
     not_yet,
@@ -50,6 +53,7 @@ from alerts.schedulers.ranks import (
     write_map,
 )
 from alerts.schedulers.slurm_api import SlurmApi, SlurmJob, SlurmNode, choose_job, make_api
+from alerts.schedulers.slurm_requeues import find_successor, next_logs
 from alerts.schedulers.slurm_states import (
     BLOCKING_REASONS,
     ENDED,
@@ -67,6 +71,7 @@ from detectors.core.leader.scheduler_view import LISTED_ENDS, ListedJob, Schedul
 from outrider.catalogue import FAULTS
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
+from outrider.incidents.order_failures import HAS_SUCCESSOR
 from outrider.model.job_keys import id_of, job_id_of, name_of, spare_of
 
 #: How long steps on healthy nodes may take to end, seconds. After that, silent nodes are set
@@ -88,6 +93,7 @@ _OUT: Final = frozenset(
     {"DRAIN", "DOWN", "FAIL", *_MAINTENANCE, "POWERED_DOWN", "NOT_RESPONDING", "FUTURE"}
 )
 _SILENT: Final = frozenset({"NOT_RESPONDING", "NO_RESPOND"})
+_OWNER_PREFIX: Final = "Outrider: "
 #: How long one list of all allocations serves the alerts of all nodes, seconds.
 WORK_SECONDS: Final = 10.0
 
@@ -99,6 +105,7 @@ class _Requeue:
     Attributes:
         restarts: the job's count when the order was checked, and later when the job was placed.
         nodes: of each slot; `required`, `excluded`: what Slurm is asked for.
+        before: the job when the order was checked; `logs`: where its next attempt writes.
         earlier_result: the order was carried out before, and only its start is still watched.
     """
 
@@ -108,6 +115,8 @@ class _Requeue:
     nodes: list[str] = field(default_factory=list)
     required: list[str] = field(default_factory=list)
     excluded: set[str] = field(default_factory=set)
+    before: SlurmJob | None = None
+    logs: dict[str, str] = field(default_factory=dict)
     problem: str = ""
     has_held: bool = False
     has_run: bool = False
@@ -131,6 +140,7 @@ class SlurmScheduler:
         polls: SlurmApi | None = None,
     ) -> None:
         self.name = target.name
+        self.records_events = True
         self._target = target
         self._api = api
         self._polls = polls or api
@@ -185,6 +195,7 @@ class SlurmScheduler:
         return msgspec.structs.replace(
             _scheduled(job),
             is_pinned=is_pinned,
+            gpus=job.gpus,
             switched_wall=job.suspend_wall,
             # Slurm's clock of the job keeps running after a signal.
             ran_seconds=job.seconds_before_suspend if is_counted and job.suspend_wall else None,
@@ -233,6 +244,20 @@ class SlurmScheduler:
                         work.setdefault(name, {})[text] = job.state == "ending"
                 self._work = (self._clock(), work)
         return self._work[1].get(node, {})
+
+    async def record(self, event: SchedulerEvent) -> None:
+        """Tell owners in their job's record and log. Slurm lets nobody change an ended job."""
+        text = f"{_OWNER_PREFIX}{event.owner_text}"
+        numbers = (self._number(name_of(key), id_of(key)) for key in event.jobs)
+        for number in filter(None, numbers) if event.owner_text else ():
+            with contextlib.suppress(SchedulerError):
+                job = await self._api.job(number)
+                if job.admin_comment == text:
+                    continue
+                if not job.admin_comment or job.admin_comment.startswith(_OWNER_PREFIX):
+                    await self._api.update(f"JobId={job.reference}", f"AdminComment={text}")
+                if "RUNNING" in job.states:
+                    await self._api.command("notify", str(number), text)
 
     async def unpin(self, name: str, launch: str) -> bool:
         if (number := self._number(name, launch)) is None:
@@ -338,10 +363,51 @@ class SlurmScheduler:
         async with self._releasing:  # an earlier order may have released the job since
             job = await self._api.job(job.job_id)
         _check_can_be_requeued(job)
+        requeue.before = job
+        if done := await self._if_continued(requeue):
+            return done
+        requeue.logs = await self._next_logs(job, order)
         requeue.restarts = job.restarts
         requeue.nodes, requeue.problem = self._next_slots(job, order)
         await self._check_nodes(job, order)
         return None
+
+    async def _if_continued(self, requeue: _Requeue) -> Done | None:
+        """Return the result for a job that has a successor, and cancel it if it was held for us."""
+        job, order = requeue.before, requeue.order
+        is_healthy = order.fault == "job.planned_stop" and job is not None and not job.failed_wall
+        if job is None or job.user is None or is_healthy or _is_requeued(job):
+            return None
+        decided_wall = order.decided.timestamp() if isinstance(order, TimedOrder) else time.time()
+        number = find_successor(job, await self._api.jobs_of(job.user), decided_wall)
+        if number is None:
+            return None
+        if requeue.has_held:
+            await self._api.cancel_job(job.reference)
+        note = f"job {job.job_id} is not started again: job {number} may continue it"
+        return Done(status="job_over", note=note, detail=ResultDetail(reason_code=HAS_SUCCESSOR))
+
+    async def _next_logs(self, job: SlurmJob, order: Data) -> dict[str, str]:
+        """Return `next_logs`. Raises SchedulerError rather than lose a log that nobody asked to."""
+        if not job.requeue:
+            return {}
+        try:
+            script = await self._api.script(job.reference)
+        except SchedulerError as error:
+            if error.code == "unreachable":
+                raise
+            script = ""
+        logs = next_logs(job, script, job.restarts + (1 if _is_requeued(job) else 2))
+        try:
+            if "StdErr" in logs:  # it changes nothing, and Slurm 22.05 does not know the key
+                await self._api.update(f"JobId={job.reference}", f"StdErr={job.errors}")
+        except SchedulerError as error:
+            if error.code == "not_supported" and order.only_if_running:
+                reason = f"a requeue would empty {job.errors}: submit with --open-mode=append"
+                raise SchedulerError(reason, "not_supported", again=False) from None
+            if error.code == "not_supported":
+                del logs["StdErr"]
+        return logs
 
     def _has_run_there(self, job: SlurmJob, order: Data) -> bool:
         """Return whether the rank map ties a job to an order whose nodes it no longer has.
@@ -377,7 +443,7 @@ class SlurmScheduler:
             job = await self._hold(job)  # has no effect if the job has ended since it was read
         if "COMPLETING" not in job.states and job.states & {"PENDING", *ENDED}:
             return True
-        if waited >= STEPS_END_SECONDS:
+        if waited >= STEPS_END_SECONDS and not requeue.order.end_first:
             await self._set_silent_nodes_down(requeue.order)
         reason = f"job {job.job_id} is still {'+'.join(sorted(job.states))}"
         return not_yet(waited, self._target.settle_seconds, reason)
@@ -386,7 +452,8 @@ class SlurmScheduler:
         """Write the rank map, and ask for the order's nodes."""
         order = requeue.order
         job = await self._api.job(requeue.number)
-        if done := self._if_overtaken(job, order):
+        # Its script may have submitted a successor while it was ended.
+        if done := self._if_overtaken(job, order) or await self._if_continued(requeue):
             return done
         requeue.restarts = job.restarts
         # Open slots keep their former node in the rank map, until Slurm has chosen.
@@ -400,6 +467,7 @@ class SlurmScheduler:
             f"JobId={job.reference}",
             f"ReqNodeList={','.join(requeue.required)}",
             _exclusion(users | requeue.excluded),
+            *(f"{key}={path}" for key, path in requeue.logs.items()),
             f"Comment={_comment(job, requeue, 'placed')}",
         )
         return None
@@ -600,12 +668,17 @@ class SlurmScheduler:
     async def _set_silent_nodes_down(self, order: Data) -> None:
         """Let a job leave the faulty nodes that will never report the end of its steps.
 
-        DOWN kills all jobs of a node, so it is not for one that only runs a long Epilog.
+        Slurm requeues all jobs of a node that is DOWN, even if they still run there. So this is not
+        for one that has other jobs, or that only runs a long Epilog.
         """
         fault = FAULTS.get(order.fault or "")
         for node in await self._read_nodes(order.faulty_nodes()):
             is_lost = fault and fault.loses_host and order.subject.node in (None, node.name)
-            if "DOWN" not in node.states and (is_lost or node.states & _SILENT):
+            if "DOWN" in node.states or not (is_lost or node.states & _SILENT):
+                continue
+            jobs = await self._api.allocations()
+            others = (job for job in jobs if node.name in job.nodes and not spare_of(job.comment))
+            if not any(job.state in ("running", "suspended") for job in others):
                 reason = node.reason or reason_text(order)
                 await self._api.update(f"NodeName={node.name}", "State=DOWN", f"Reason={reason}")
 

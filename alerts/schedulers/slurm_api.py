@@ -6,12 +6,14 @@ HTTP 200, in `errors`.
 """
 
 import asyncio
+import itertools
 import os
 import pwd
 import re
 import secrets
+import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, Protocol
 from urllib.parse import quote
@@ -21,7 +23,14 @@ import aiohttp
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
 from alerts.schedulers.slurm_rate import RequestBudget, RequestLimit, parse_limit
-from alerts.schedulers.slurm_states import ENDED, FAILED_STARTS, RUNNING, end_reason, listed_state
+from alerts.schedulers.slurm_states import (
+    ENDED,
+    FAILED,
+    FAILED_STARTS,
+    RUNNING,
+    end_reason,
+    listed_state,
+)
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from detectors.core.leader.scheduler_view import ListedState
@@ -37,6 +46,7 @@ _ERRORS: Final = (
     ("munge encode failed", "unauthorised", True),
     ("invalid job id", "no_such_job", False),
     ("only batch jobs", "not_supported", False),  # the answer to a requeue of `salloc` or `srun`
+    ("parameter is not supported", "not_supported", False),
     ("invalid node name", "no_such_node", False),
     ("not found", "no_such_node", False),
     # slurmrestd 22.05 answers this, with status 500, for a wrong or expired token.
@@ -78,6 +88,12 @@ _KEYS: Final = {
     "ExcNodeList": "excluded_nodes",
     "ReqNodeList": "required_nodes",
     "NTasksPerN:B:S:C": "tasks_per_node",
+    "StartTime": "start_time",
+    "EndTime": "end_time",
+    "WorkDir": "current_working_directory",
+    "StdOut": "standard_output",
+    "StdErr": "standard_error",
+    "AdminComment": "admin_comment",
 }
 #: Target and user -> the requests that Slurm allows; None: any number.
 _BUDGETS: Final[dict[tuple[str, str], RequestBudget | None]] = {}
@@ -108,6 +124,9 @@ class SlurmJob:
         reason: why it waits in the queue.
         suspend_wall: when it was last suspended or resumed, seconds since 1970; 0: never.
         seconds_before_suspend: how long it had run until then.
+        start_wall, failed_wall: when it has started, and failed; 0: it has not.
+        folder, output, errors: its working folder, and the files of its log.
+        gpus: node -> the indices of its GPUs there, if Slurm hands GPUs out.
     """
 
     job_id: int
@@ -129,6 +148,13 @@ class SlurmJob:
     suspend_wall: float = 0.0
     seconds_before_suspend: int = 0
     required: tuple[str, ...] = ()
+    start_wall: float = 0.0
+    failed_wall: float = 0.0
+    folder: str = ""
+    output: str = ""
+    errors: str = ""
+    admin_comment: str = ""
+    gpus: dict[str, tuple[int, ...]] = field(default_factory=dict)
 
     @property
     def reference(self) -> str:
@@ -149,6 +175,19 @@ class SlurmAllocation:
     partitions: str
     reason: str
     comment: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class QueuedJob:
+    """A job that runs or waits. `eligible_wall`: since when nothing holds it back; 0: not yet."""
+
+    job_id: int
+    array_id: int
+    restarts: int
+    submit_wall: float
+    eligible_wall: float
+    folder: str
+    name: str
 
 
 def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
@@ -186,12 +225,18 @@ class SlurmApi(Protocol):
 
     async def allocations(self) -> list[SlurmAllocation]: ...
 
+    async def jobs_of(self, user: int) -> list[QueuedJob]: ...
+
+    async def script(self, job: str) -> str: ...
+
+    async def cancel_job(self, job: str) -> None: ...
+
     async def update(self, *words: str) -> None:
         """Run `scontrol update` with words such as `NodeName=n1`."""
         ...
 
     async def command(self, *words: str) -> None:
-        """Run another scontrol command (`requeuehold`, `hold`, `release`)."""
+        """Run another scontrol command (`requeuehold`, `hold`, `release`, `notify`)."""
         ...
 
 
@@ -241,8 +286,7 @@ class ScontrolApi:
         await self._wait_for_turn(_own_user(), 2)
         mark = secrets.token_hex(4)  # a job's name may have lines that look like other jobs
         words = ("--states=all", f"--format={mark} %A %i %T %Q %u %P %N %r {mark} %32k{mark} %j")
-        squeue = os.path.join(os.path.dirname(self._program), "squeue")
-        text = await self._call("--all", "--noheader", *words, program=squeue)
+        text = await self._call("--all", "--noheader", *words, program="squeue")
         row = rf"(?m)^{mark} (\d+) (\S+) (\w+) (\S+) (\S+) (\S*) (\S*) (.*?) {mark} "
         rows = re.findall(rf"{row}((?s:.*?)){mark} (.{{0,64}})", text)
         return [
@@ -259,6 +303,41 @@ class ScontrolApi:
             )
             for number, job, state, priority, user, partitions, nodes, reason, note, name in rows
         ]
+
+    async def jobs_of(self, user: int) -> list[QueuedJob]:
+        mark = f"|{secrets.token_hex(4)}"
+        names = (
+            "JobID",
+            "ArrayJobID",
+            "RestartCnt",
+            "SubmitTime",
+            "EligibleTime",
+            "WorkDir",
+            "Name",
+        )
+        fields = ",".join(f"{name}:{mark}" for name in names)
+        text = await self._run(
+            "--all", "--noheader", f"--user={user}", f"--Format={fields}", program="squeue"
+        )
+        rows = itertools.batched(map(str.strip, text.split(mark)[:-1]), len(names), strict=True)
+        return [
+            QueuedJob(
+                _number(number),
+                _number(array),
+                _number(restarts),
+                _wall_time(submitted),
+                _wall_time(eligible) if _wall_time(eligible) <= time.time() + 1 else 0.0,
+                folder,
+                name,
+            )
+            for number, array, restarts, submitted, eligible, folder, name in rows
+        ]
+
+    async def script(self, job: str) -> str:
+        return await self._run("write", "batch_script", job, "-")
+
+    async def cancel_job(self, job: str) -> None:
+        await self._run(job, program="scancel")
 
     async def update(self, *words: str) -> None:
         await self._run("update", *words)
@@ -279,7 +358,7 @@ class ScontrolApi:
                 if "unrecognized option" not in error.reason:
                     raise
                 self._json = False  # scontrol was built without JSON
-        return parse_lines(await self._run("--oneliner", "show", what, *names))
+        return parse_lines(await self._run("--oneliner", "--details", "show", what, *names))
 
     async def _wait_for_turn(self, user: str, requests: int) -> None:
         """Wait until slurmctld's rate limit allows a user so many more requests."""
@@ -295,17 +374,19 @@ class ScontrolApi:
         if (budget := _BUDGETS[key]) is not None:
             await budget.take(requests, is_poll=self._is_poll)
 
-    async def _run(self, *words: str) -> str:
+    async def _run(self, *words: str, program: str = "") -> str:
         # Besides what it is asked for, scontrol may read the job, or the partitions of a node.
         await self._wait_for_turn(_own_user(), 2)
-        return await self._call(*words)
+        return await self._call(*words, program=program)
 
     async def _call(self, *words: str, program: str = "") -> str:
-        """Run scontrol with our time-out; its own is far longer if slurmctld is down."""
+        """Run scontrol, or a program beside it. Its own time-out is long if slurmctld is down."""
         if not self._program:
             reason = f"slurmrestd does not support {words[0]!r}, and scontrol is not configured"
             raise SchedulerError(reason, "not_supported", again=False)
-        program = program or self._program
+        program = (
+            os.path.join(os.path.dirname(self._program), program) if program else self._program
+        )
         try:
             process = await asyncio.create_subprocess_exec(
                 program,
@@ -485,11 +566,13 @@ def parse_job(record: JsonObject) -> SlurmJob:
     if isinstance(task, dict):
         task = task.get("number") if task.get("set", True) else None
     user = str(record.get("user_id")).rpartition("(")[2].rstrip(")")  # in lines: `name(number)`
+    states = _states(record.get("job_state"))
+    nodes = tuple(expand(str(record.get("nodes") or "")))
     return SlurmJob(
         job_id=_number(record.get("job_id")),
         name=str(record.get("name") or ""),
-        states=_states(record.get("job_state")),
-        nodes=tuple(expand(str(record.get("nodes") or ""))),
+        states=states,
+        nodes=nodes,
         restarts=_number(record.get("restart_cnt")),
         comment=str(record.get("comment") or ""),
         partition=str(record.get("partition") or ""),
@@ -505,7 +588,23 @@ def parse_job(record: JsonObject) -> SlurmJob:
         reason=_job_reason(record),
         suspend_wall=_wall_time(record.get("suspend_time")),
         seconds_before_suspend=_number(record.get("pre_sus_time")),
+        start_wall=0.0 if "PENDING" in states else _wall_time(record.get("start_time")),
+        failed_wall=_wall_time(record.get("end_time")) if states & FAILED else 0.0,
+        folder=str(record.get("current_working_directory") or ""),
+        output=str(record.get("standard_output") or ""),
+        errors=str(record.get("standard_error") or ""),
+        admin_comment=str(record.get("admin_comment") or ""),
+        gpus=_gpus(nodes, record.get("gres_detail") or []),
     )
+
+
+def _gpus(nodes: tuple[str, ...], details: list[str]) -> dict[str, tuple[int, ...]]:
+    """Read one text for each node, such as `gpu:a100:3(IDX:0-1,3),nic:1(IDX:0)`."""
+    found: dict[str, tuple[int, ...]] = {}
+    for node, text in zip(nodes, details, strict=True) if len(nodes) == len(details) else ():
+        lists = re.findall(r"(?:^|,)gpu\b[^(,]*\(IDX:([\d,-]+)\)", text)
+        found[node] = tuple(map(int, _node_list(f"[{','.join(lists)}]"))) if lists else ()
+    return found
 
 
 def _job_reason(record: JsonObject) -> str:
@@ -546,6 +645,8 @@ def parse_lines(text: str) -> list[JsonObject]:
             record.update(job_id=numbers[1], array_job_id=numbers[2], array_task_id=numbers[3])
         if leader := re.match(r"JobId=\d+ HetJobId=(\d+)", line):
             record["het_job_id"] = leader[1]
+        details = re.findall(r"\sNodes=(\S+) CPU_IDs=\S* Mem=\S* GRES=(\S*)", line)
+        record["gres_detail"] = [text for nodes, text in details for _ in _node_list(nodes)]
         if "partitions" in record:
             record["partitions"] = record["partitions"].split(",")
         if "reason" in record:  # without `[user@time]` at its end

@@ -344,6 +344,7 @@ class SchedulerWatch:
                     attempt=condition.attempt,
                     problem=problem,
                     question=self._questions.get(key, 0),
+                    gpus={node: job.gpus[node] for node in job.gpus.keys() & council.node_faults},
                 )
         self._has_backlog = not outage and any(
             self._asked_t.get(key, -inf) < condition.since for key, condition in troubled.items()

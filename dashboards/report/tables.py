@@ -29,14 +29,12 @@ def title(report: SiteReport | NodeReport) -> str:
 def headline(report: SiteReport) -> list[tuple[str, str]]:
     """Return the names and values of the main metrics."""
     total = report.total
-    known = total.goodput is not None
+    known = total.job_hours > 0
+    held = hours(total.gpu_hours + total.unknown_gpu_hours)
     alarms = counted(len(report.false_alarms), "false alarm")
     return [
         ("Goodput", _share(total.goodput)),
-        (
-            "GPU-hours lost",
-            f"{hours(total.lost_gpu_hours)} of {hours(total.gpu_hours)}" if known else "unknown",
-        ),
+        ("GPU-hours lost", f"{hours(total.lost_gpu_hours)} of {held}" if known else "unknown"),
         ("Interruptions", str(total.interruptions) if known else "unknown"),
         ("MTBF of a job", _mtbf(total)),
         ("Time to detect", _durations(report.detection)),
@@ -65,7 +63,7 @@ def notes(report: SiteReport) -> list[str]:
     elif report.recorded_since > report.since:
         found.append(f"jobs are recorded from {when(report.recorded_since)} UTC")
     if unknown := report.total.unknown_gpu_hours:
-        found.append(f"{hours(unknown)} GPU-hours of jobs that report no steps are left out")
+        found.append(f"goodput leaves out {hours(unknown)} GPU-hours of jobs that report no steps")
     return found
 
 
@@ -184,7 +182,7 @@ def _share(share: float | None) -> str:
 def _mtbf(share: Share) -> str:
     if share.mtbf_hours is not None:
         return duration_text(share.mtbf_hours * 3600)
-    return "unknown" if share.goodput is None else "no failure"
+    return "no failure" if share.job_hours else "unknown"
 
 
 def _durations(found: Durations | None) -> str:
@@ -195,12 +193,10 @@ def _durations(found: Durations | None) -> str:
 
 
 def _row(share: Share) -> tuple[str, ...]:
-    if share.goodput is None:
-        return "unknown", hours(share.unknown_gpu_hours), "unknown", "unknown", "unknown"
     lost = hours(share.lost_gpu_hours)
     return (
         _share(share.goodput),
-        hours(share.gpu_hours),
+        hours(share.gpu_hours + share.unknown_gpu_hours),
         lost,
         str(share.interruptions),
         _mtbf(share),

@@ -32,7 +32,9 @@ def combine_answers(decision_id: str, answers: Sequence[TargetAnswer]) -> Action
     best = min(answers, key=_precedence)
     deciding = {best.state} if best.detail.result else {answer.state for answer in answers}
     errors = [
-        f"{answer.target}: {answer.error}" if len(answers) > 1 else answer.error
+        f"{answer.target}: {answer.error}"
+        if len(answers) > 1 or answer.state == "failed"
+        else answer.error
         for answer in sorted(answers, key=_precedence)
         if answer.error
     ]

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from detectors.core.leader.council_state import NewestRestart, NodeCheck
+from detectors.core.leader.council_state import IncidentOrders, NewestRestart, NodeCheck
 from detectors.core.leader.scheduler_view import JobObject, ListedJob
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
@@ -119,6 +119,7 @@ class DetailsView(msgspec.Struct, frozen=True, kw_only=True):
     merged_into: str | None = None
     verdict: RerunVerdict | None = None
     job_keys: tuple[str, ...] | None = None
+    bystanders: tuple[str, ...] | None = None
     left_to_owner: bool | None = None
     paused_s: float | None = None
     restart_cost_s: float | None = None
@@ -442,6 +443,7 @@ class _OldRestart(NewestRestart, kw_only=True):
 
 class _Recovery(msgspec.Struct):
     fence: int = 0
+    requests: dict[str, IncidentOrders] = {}
     quarantined: dict[str, str] = {}
     drained: dict[str, str] = {}
     confirmed_t: dict[str, float] = {}
@@ -607,6 +609,11 @@ class CouncilView(msgspec.Struct):
         )
         has_trained = (first := record.failures.first_step) is not None and first.attempt > attempt
         return 0 < attempt < found.attempt and (may_stay or has_trained or not found.reason_code)
+
+    def is_repeated(self, incident: str, topic: str, decision_id: str) -> bool:
+        """Return whether a later order has taken the place of one about a node."""
+        answer = self.recovery.requests.get(incident, IncidentOrders()).answers.get(topic)
+        return answer is not None and answer.decision_id not in ("", decision_id)
 
     def wants(self, action: str, about: str, attempt: int) -> bool:
         """Return whether the record of a node or a job still asks for an order."""

@@ -5,6 +5,7 @@ import itertools
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -108,7 +109,14 @@ class ChaosCluster:
         training = self.trainings[label]
         has_launchers = training.spec.has_launchers
         program = self.launchers[label].start if has_launchers else training.start_plain
-        self.scheduler.submit(Submission(training.spec, program, on_host_lost=training.allow_end))
+        self.scheduler.submit(
+            Submission(
+                training.spec,
+                program,
+                on_host_lost=training.allow_end,
+                on_next_link=partial(self.submit, label),
+            )
+        )
         training.launches.add(self.scheduler.launch_of(label))
 
     def cancel(self, label: str) -> None:
@@ -163,7 +171,8 @@ class ChaosCluster:
                 for process in machine.processes:
                     process.report_again()
             is_connected = orders is not None
-            if orders is None or not machine.has_power or not self._reaches(witness):
+            is_heard = machine.has_power and not machine.is_cut_off and self._reaches(witness)
+            if orders is None or not is_heard:
                 await asyncio.sleep(1.0)
                 continue
             for order in orders:

@@ -261,7 +261,7 @@ class Events:
         """Keep up an event that lasts. Those that overlap count as one."""
         lasting = self._cluster.lasting
         kind = Kind.DRAIN if event.kind is Kind.DRAIN_FREE else event.kind
-        of_node = kind in (Kind.DRAIN, Kind.LATE_REPORTS, Kind.JITTER)
+        of_node = kind in (Kind.DRAIN, Kind.LATE_REPORTS, Kind.JITTER, Kind.NETWORK_AWAY)
         of_job = kind in (Kind.SUSPEND, Kind.CANCEL)
         key = (kind, node if of_node else event.job if of_job else "")
         lasting[key] += 1
@@ -282,6 +282,8 @@ class Events:
             case Kind.LATE_REPORTS | Kind.JITTER:
                 nodes = cluster.agents.muted if kind is Kind.JITTER else cluster.agents.delayed
                 (nodes.add if is_on else nodes.discard)(name)
+            case Kind.NETWORK_AWAY:
+                cluster.machines[name].cut_network(is_cut=is_on)
             case Kind.DRAIN:
                 self._drain(cluster.machines[name], is_on=is_on)
             case Kind.SUSPEND:

@@ -151,7 +151,9 @@ class Judge:
     def observe(self, now: float) -> None:
         """Check what must hold at any time."""
         cluster = self._cluster
-        is_late = any(kind is Kind.LATE_REPORTS for kind, _ in +cluster.lasting)
+        is_late = any(
+            kind in (Kind.LATE_REPORTS, Kind.NETWORK_AWAY) for kind, _ in +cluster.lasting
+        )
         if is_late or +cluster.failures:
             self.note_blind()
         if cluster.scheduler.is_down:
@@ -196,7 +198,8 @@ class Judge:
         elif not clocks.is_hit:
             clocks.is_hit = training.has_failed(cluster.scheduler.launch_of(job))
         is_held = cluster.scheduler.is_held_by_itself(job)
-        needs_page = (clocks.is_hit or is_held) and cluster.story.mode != "observe"
+        is_owed = cluster.story.mode != "observe" and not training.spec.is_left_to_owner
+        needs_page = (clocks.is_hit or is_held) and is_owed
         if not needs_page or is_stopped or clocks.is_paged or self._blind_t == now:
             clocks.silent_t = now
         elif now - clocks.silent_t > PAGE_SECONDS:
@@ -312,7 +315,7 @@ class Judge:
         if machine is not None and page.culprit in ("gpu", "node"):
             # That class only means that ranks have failed there more than once.
             has_repeats = page.fault == "node.repeated_failures" and machine.rank_failures > 1
-            if not (machine.was_flawed or has_repeats):
+            if not (machine.was_flawed or machine.was_cut_off or has_repeats):
                 self._add(PAGES_ARE_TRUE, f"{page.fault} blames {machine.name}, which is healthy")
         is_routine = not self._has_had_fault and self._blind_t == _NEVER
         is_notice = page.fault == "job.planned_stop"  # of an operator's own command

@@ -149,7 +149,7 @@ class ChaosRun:
         while not self._judge.is_well(WARM_UP_SECONDS):
             await asyncio.sleep(1.0)
         for job in story.jobs:
-            if story.mode == "observe":
+            if story.mode == "observe" or not job.has_sdk:
                 self._tasks.create_task(events.people.watch_own_job(job.label))
         if story.scheduler != "webhook":
             self._tasks.create_task(self._check_turns())

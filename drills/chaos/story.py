@@ -28,6 +28,7 @@ class Kind(StrEnum):
     STORAGE_HANGS = "the file system hangs"
     LATE_REPORTS = "a node's reports are delayed"
     JITTER = "a node's heartbeats are lost"
+    NETWORK_AWAY = "a node's management network is away"
 
     DRAIN = "an administrator drains a node"
     DRAIN_FREE = "an administrator drains a node without ranks"
@@ -62,6 +63,7 @@ FAULTS: Final = frozenset(
         Kind.SPARE_BREAKS,
         Kind.PROLOG_FAILS,
         Kind.STORAGE_HANGS,
+        Kind.NETWORK_AWAY,
     }
 )
 
@@ -143,6 +145,8 @@ class JobSpec:
         has_launchers: it runs under `outrider run`.
         requests_nodes: it has `--request-spare`.
         has_bug: its program fails before its first step.
+        is_chain: Slurm starts its next link when it fails, as with `--dependency=afterany`.
+        is_wanted_back: the site selects it for restarts, although it is plain.
         gpu: the one that it uses of each node. Only GPU 0 breaks, and others compete only for that.
     """
 
@@ -152,9 +156,16 @@ class JobSpec:
     requests_nodes: bool = False
     has_sdk: bool = True
     has_bug: bool = False
+    is_chain: bool = False
+    is_wanted_back: bool = False
     nodes: int = JOB_NODES
     user: str = "default"
     gpu: int = 0
+
+    @property
+    def is_left_to_owner(self) -> bool:
+        """Whether nobody has asked Outrider to bring it back."""
+        return not (self.has_sdk or self.is_wanted_back)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,7 +4,16 @@ import random
 from dataclasses import replace
 from typing import Final, Literal
 
-from drills.chaos.story import JOB_NODES, ClusterSpec, Event, JobSpec, Kind, Story
+from drills.chaos.story import (
+    JOB_NODES,
+    ClusterSpec,
+    Event,
+    FailureKind,
+    JobSpec,
+    Kind,
+    PlannedFailure,
+    Story,
+)
 
 NODES: Final = ("n1", "n2", "n3", "n4", "n5", "n6")
 #: Pauses between two events: some meet the recovery from the last, others a job that trains.
@@ -21,7 +30,7 @@ _SHARED_CLUSTER_EVENTS: Final = (
 )
 #: How often an event of a job's own week is drawn; others: 1.
 _WEIGHTS: Final = {Kind.RANK_KILLED: 3.0, Kind.GPU_LOST: 4.0, Kind.POWER_LOST: 2.0}
-_NOT_DRAWN: Final = (*_SHARED_CLUSTER_EVENTS, Kind.LATE_XID, Kind.JITTER)
+_NOT_DRAWN: Final = (*_SHARED_CLUSTER_EVENTS, Kind.LATE_XID, Kind.JITTER, Kind.NETWORK_AWAY)
 #: Without steps no hang is seen, and after a crash without a cause the job is left to its owner.
 _NEED_THE_SDK: Final = (Kind.JOB_HANGS, Kind.SAVE, Kind.RANK_KILLED)
 _CRASH_ANY_RANK: Final = (Kind.NODE_CRASHES_RANKS, Kind.SPARE_BREAKS)
@@ -57,11 +66,32 @@ def make_plain_week(seed: int) -> Story:
         if event.kind not in _CRASH_ANY_RANK
         if event.kind not in _NEED_THE_SDK or event.job not in plain
     ]
-    # Unless the site asks for it back, a plain job that has failed stays failed.
-    names = sorted({job.name for job in (*jobs, *small) if not (job.has_sdk or job.has_bug)})
-    selector = f'[[policy.selected_jobs]]\nmode = "{story.mode}"\nnames = {names}\n'
+    jobs += small
+    names = sorted({job.name for job in jobs if not job.has_sdk and chance.random() < 0.3})
+    selector = f'[[policy.selected_jobs]]\nmode = "{story.mode}"\nnames = {names}\n' * bool(names)
+    jobs = [
+        replace(
+            job,
+            is_wanted_back=job.name in names,
+            is_chain=job.label in plain and chance.random() < 0.4,
+        )
+        for job in jobs
+    ]
+    end_t = story.events[-1].t
+    if is_slurm and not any(job.has_sdk for job in jobs) and chance.random() < 0.5:
+        t, label = round(chance.uniform(0.0, end_t), 1), chance.choice(jobs).label
+        events.append(Event(t, Kind.NETWORK_AWAY, label, 0, chance.choice((20.0, 60.0, 150.0))))
+    absence = PlannedFailure(
+        round(chance.uniform(0.0, end_t), 1),
+        FailureKind.RECEIVER_DOWN,
+        chance.choice(LASTS_SECONDS),
+    )
     return replace(
-        story, jobs=(*jobs, *small), events=tuple(events), settings=story.settings + selector
+        story,
+        jobs=tuple(jobs),
+        events=tuple(sorted(events, key=lambda event: event.t)),
+        failures=(absence,) if chance.random() < 0.3 else (),
+        settings=story.settings + selector,
     )
 
 

@@ -109,9 +109,15 @@ class NotifyTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         """Return why its filters leave an alert out; empty: they do not."""
         if self.jobs and not any(fnmatchcase(job, pattern) for pattern in self.jobs):
             return f"job {job or 'none'} is not among the target's jobs"
-        if severity not in self.severities:
+        if severity not in with_own_errors(self.severities, is_owner=bool(self.jobs)):
             return f"severity {severity} is not among the target's severities"
         return ""
+
+
+def with_own_errors(severities: tuple[str, ...], *, is_owner: bool) -> tuple[str, ...]:
+    """Return a receiver's severities. An owner's warnings include its programs' errors (`info`)."""
+    adds_info = is_owner and "warning" in severities and "info" not in severities
+    return (*severities, "info") if adds_info else severities
 
 
 class SlurmTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

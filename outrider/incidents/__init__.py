@@ -134,7 +134,7 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
         nodes: affected nodes, where the subject names none.
         members: nodes of a lost rack or switch that must be replaced together.
         jobs: affected jobs, where the subject names none.
-        bystanders: keys of the jobs on a broken GPU's node that are not known to use that GPU.
+        bystanders: keys of the jobs on a broken part's node that are not known to use that part.
         clients: number of nodes that a file system does not answer.
         dead_ranks: job -> ranks whose memory is lost.
         codes: Xid codes of the fault; `root` is the one that explains the others.
@@ -602,6 +602,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
         placement: the rest of the decision.
         checked: its spares that need no check now.
         only_if_running: it stays ended if its scheduler has ended it by now.
+        end_first: no fence stops its ranks, so all must have ended before the next attempt starts.
     """
 
     job: str
@@ -615,6 +616,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
     placement: Placement | msgspec.UnsetType = msgspec.UNSET
     checked: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     only_if_running: bool | msgspec.UnsetType = msgspec.UNSET
+    end_first: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class PageTarget(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,6 +7,8 @@ from outrider.incidents import NO_START
 
 #: Beside the result `job_over`: no one has ended the job, and its scheduler reports success.
 JOB_COMPLETED: Final = "job_completed"
+#: Beside that result too: another job may continue it.
+HAS_SUCCESSOR: Final = "has_successor"
 
 
 class OrderFailure(Flag):

@@ -105,11 +105,11 @@ KERNEL: dict[str, tuple[list[tuple[float, str]], str, str]] = {
         "job.oom",
         "page",
     ),
-    "a link that stays down": ([(0, f"{NIC} ens3f0np0: Link down")], "nic.down", "page"),
+    "a link that stays down": ([(0, f"{NIC} ens3f0np0: Link down")], "nic.down", "drain"),
     "a network device whose firmware failed": (
         [(0, f"{NIC}: poll_health:835:(pid 0): device's health compromised - reached miss count")],
         "nic.down",
-        "page",
+        "drain",
     ),
     "a hot optical module": (
         [(0, f"{NIC}: Port module event[error]: module 0, Cable error, High Temperature")],

@@ -62,8 +62,13 @@ def test_a_lost_node_is_confirmed_within_six_seconds_and_replaced_by_the_spare(
         "w2": "faulty",
         "w3": "faulty",
     }
-    assert [action.action for action in cluster.actions()] == ["snapshot", "quarantine", "restart"]
-    assert cluster.actions()[2].replace == (Replace(slot=2, from_="n3", to="n5"),)
+    assert [action.action for action in cluster.actions()] == [
+        "drain",
+        "snapshot",
+        "quarantine",
+        "restart",
+    ]
+    assert cluster.actions()[3].replace == (Replace(slot=2, from_="n3", to="n5"),)
     assert cluster.copies()
 
 
@@ -79,7 +84,12 @@ def test_frozen_node_is_reported_as_hung_only_after_the_limit() -> None:
     assert cluster.confirmed() == ["node.hung"]
     confirmed = cluster.changes("confirmed")[0]
     assert 12.0 <= confirmed.t - start + 1.0 <= 14.5
-    assert [action.action for action in cluster.actions()] == ["snapshot", "quarantine", "restart"]
+    assert [action.action for action in cluster.actions()] == [
+        "drain",
+        "snapshot",
+        "quarantine",
+        "restart",
+    ]
 
 
 def test_frozen_node_of_a_slow_job_warns_long_before_it_is_replaced() -> None:
@@ -92,7 +102,7 @@ def test_frozen_node_of_a_slow_job_warns_long_before_it_is_replaced() -> None:
     assert [action.action for action in cluster.actions()] == ["page"]
     cluster.run(70)
     orders = [one.action for one in cluster.actions() if one.action not in ("page", "snapshot")]
-    assert orders == ["quarantine", "restart"]
+    assert orders == ["drain", "quarantine", "restart"]
     changes = cluster.changes("confirmed")
     assert len({change.incident for change in changes if change.fault == "node.hung"}) == 1
 

@@ -181,10 +181,10 @@ def test_busy_and_idle_nodes_get_the_same_responses_to_a_port_and_a_machine_chec
     cluster.run(59)
     assert cluster.actions() == []
     cluster.run(2)
-    assert [action.action for action in cluster.actions()] == ["page"]
+    assert [action.action for action in cluster.actions()] == ["drain"]
     cluster.signal("kernel", node=node, data={"event": "machine_check"})
     cluster.run(2)
-    assert (ordered(cluster, "drain"), ordered(cluster, "restart")) == ([node], [])
+    assert (ordered(cluster, "drain"), ordered(cluster, "restart")) == ([node, node], [])
 
 
 @pytest.mark.parametrize("code", [74, 109, 119])

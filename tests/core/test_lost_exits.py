@@ -384,14 +384,14 @@ def restarted_by_receiver(repeat_seconds, before=None):
 
 
 @once_or_repeatedly
-def test_a_restart_that_a_receiver_queues_is_paged_after_a_minute_and_not_ordered_twice(
+def test_a_restart_that_a_receiver_queues_wakes_nobody_for_a_small_job_and_is_not_ordered_twice(
     repeat_seconds,
 ):
     cluster, receiver = restarted_by_receiver(repeat_seconds)
     receiver.report("pending")
     assert receiver.run(5) == "queued"
     receiver.run(60)
-    assert cluster.council.state.jobs["a@7"].condition.needs_person
+    assert not cluster.council.state.jobs["a@7"].condition.needs_person
     receiver.run(600)
     receiver.report("running")
     receiver.run(START_SECONDS - 5)

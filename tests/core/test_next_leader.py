@@ -252,11 +252,11 @@ def test_next_leader_replaces_a_spare_that_fails_its_check() -> None:
 def test_next_leader_releases_a_quarantined_node() -> None:
     driver = LeaderDriver()
     lose_node(driver)
-    [taken] = driver.actions("quarantine")
+    [closed], [taken] = driver.actions("drain"), driver.actions("quarantine")
     driver.change_leader()
     driver.command("release", "n1")
     [release] = driver.actions("release")
-    assert release.after == (taken.decision_id,)
+    assert release.after == (closed.decision_id, taken.decision_id)
 
 
 def test_next_leader_keeps_a_consequence_merged_into_its_cause() -> None:

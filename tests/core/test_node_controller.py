@@ -124,7 +124,9 @@ def test_a_recovery_continues_from_a_state_of_version_4(mode):
     assert (row(cluster).state, orders(cluster), cluster.changes()) == ("broken", [], [])
     assert list(cluster.council.state.jobs) == ["j1@17"]
     cluster.command("approve", row(cluster).incident)
-    assert orders(cluster) == (["snapshot", "quarantine", "restart"] if mode == "advise" else [])
+    assert orders(cluster) == (
+        ["drain", "snapshot", "quarantine", "restart"] if mode == "advise" else []
+    )
     move_to_spare(cluster)
     assert not cluster.council.open and row(cluster).is_removed
 

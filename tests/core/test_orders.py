@@ -34,6 +34,7 @@ from outrider.signals import Subject
 NOW = 100.0
 NODES = ("n1", "n2", "n3", "n4", "idle", "own", "s1", "s2")
 RESTART = ["snapshot", "quarantine", "restart"]
+CLOSED_FIRST = ["drain", *RESTART]
 
 
 class Site:
@@ -177,13 +178,14 @@ def test_ranks_are_dead_if_they_were_reported_have_exited_or_lost_their_host():
 # --- the actions of each response ---
 
 
-def test_a_lost_node_leads_to_a_snapshot_a_quarantine_and_a_restart_on_a_spare():
+def test_a_lost_node_leads_to_a_drain_a_snapshot_a_quarantine_and_a_restart_on_a_spare():
     site = Site()
     site.job.user = 1001
     cause = lost("n2")
     actions = site.act(cause)
-    assert names(actions) == RESTART
+    assert names(actions) == CLOSED_FIRST
     assert [action.target for action in actions] == [
+        NodeTarget(node="n2"),
         SnapshotTarget(job="j1", attempt=2, ranks=(0, 1, 3)),
         NodeTarget(node="n2"),
         RestartTarget(
@@ -193,7 +195,7 @@ def test_a_lost_node_leads_to_a_snapshot_a_quarantine_and_a_restart_on_a_spare()
             replace=(Replace(slot=2, from_="n2", to="s1"),),
         ),
     ]
-    assert [action.deadline_seconds for action in actions] == [5.0, 60.0, 60.0]
+    assert [action.deadline_seconds for action in actions] == [60.0, 5.0, 60.0, 60.0]
     for action in actions:
         assert (action.t, action.incident, action.reason) == (NOW, cause.id, cause.explanation)
         assert action.refused is None and action.dry_run is False
@@ -212,9 +214,9 @@ def test_orders_are_remembered_with_their_incident():
         attempt=2,
         incident=cause.id,
         decided_t=NOW,
-        decision_id=ids[2],
+        decision_id=ids[3],
         causes=(cause.id,),
-        moves=actions[2].replace,
+        moves=actions[3].replace,
     )
 
 
@@ -246,8 +248,8 @@ def test_the_actions_follow_from_the_response_and_the_state_of_training(fault, r
     assert names(Site().act(incident(fault, response))) == expected
 
 
-def test_a_lost_node_without_a_job_is_only_quarantined():
-    assert names(Site().act(lost("idle"))) == ["quarantine"]
+def test_a_lost_node_without_a_job_is_only_drained():
+    assert names(Site().act(lost("idle"))) == ["drain"]
 
 
 def test_a_restart_with_neither_a_job_nor_a_node_pages():
@@ -315,10 +317,10 @@ def test_each_action_has_a_new_fence_and_waits_for_those_before_it_but_not_for_a
     cause = lost("n1")
     actions = site.act(cause)
     ids = [action.decision_id for action in actions]
-    assert names(actions) == ["snapshot", *RESTART, "restart"]
-    assert [action.fence for action in actions] == [11, 12, 13, 14, 15]
-    assert cause.fence == site.recovery.fence == 15
-    assert [list(action.after) for action in actions] == [[], ids[:1], ids[:2], ids[:3], ids[:3]]
+    assert names(actions) == ["drain", "snapshot", *RESTART, "restart"]
+    assert [action.fence for action in actions] == [11, 12, 13, 14, 15, 16]
+    assert cause.fence == site.recovery.fence == 16
+    assert [list(action.after) for action in actions] == [[], [], [], ids[:3], ids[:4], ids[:4]]
 
 
 @pytest.mark.parametrize(
@@ -327,9 +329,9 @@ def test_each_action_has_a_new_fence_and_waits_for_those_before_it_but_not_for_a
 )
 def test_only_a_move_within_the_allocation_does_not_wait_for_a_quarantine(launcher, nodes, waits):
     site = Site(own_spares=("own",), launcher=launcher)
-    snapshot, quarantine, *_, restart = site.act(incident("node.lost", nodes=nodes))
-    assert snapshot.decision_id in restart.after
-    assert (quarantine.decision_id in restart.after) == waits
+    *earlier, restart = site.act(incident("node.lost", nodes=nodes))
+    awaited = {action.action for action in earlier if action.decision_id in restart.after}
+    assert awaited == ({"drain", "snapshot", "quarantine"} if waits else {"snapshot"})
 
 
 def test_an_action_does_not_wait_for_one_that_was_refused():
@@ -346,7 +348,9 @@ def test_decision_ids_are_the_same_at_every_leader_and_differ_for_every_decision
 
     assert ids() == ids()
     assert len({*ids(), *ids(fence=11), *ids(tag="later")}) == 9
-    orders = [Site().act(on_nodes("node.lost", kind, ["idle"]))[0] for kind in ("drain", "restart")]
+    orders = [
+        Site().act(on_nodes("node.panic", kind, ["idle"]))[0] for kind in ("drain", "restart")
+    ]
     assert orders[0].decision_id != orders[1].decision_id
 
 
@@ -382,7 +386,7 @@ def test_a_second_fault_amends_the_restart_and_is_no_further_one():
     first = lost("n2")
     second = lost("n3")
     site.act(first)
-    snapshot, _, restart = site.act(second, NOW + 1)
+    _, snapshot, _, restart = site.act(second, NOW + 1)
     assert snapshot.target.ranks == (0, 1)
     assert (moves(restart), restart.refused) == ({"n2": "s1", "n3": "s2"}, None)
     assert site.recovery.claimed == {"s1": first.id, "s2": second.id}
@@ -408,7 +412,7 @@ def test_the_next_attempt_has_no_restart_and_no_causes_from_the_one_before():
 )
 def test_a_repeated_order_is_not_counted_and_repeats_only_a_missed_snapshot(outcome, again):
     site = Site()
-    snapshot, _, restart = site.act(lost("n2"))
+    _, snapshot, _, restart = site.act(lost("n2"))
     if outcome:
         site.result(snapshot, outcome)
     actions = site.result(restart, "failed", NOW + 1, reason_code="spare_unfit")
@@ -463,14 +467,14 @@ def test_the_mode_of_a_fault_a_job_or_a_node_applies_to_the_actions_on_it():
         return Site(groups={"lab": ScopeRule(mode="observe", nodes=(node,))})
 
     assert refusals(observed("n2").act(lost("n2"))) == ["mode"] * 3
-    assert refusals(observed("s1").act(lost("n2"))) == [None, None, "mode"]
+    assert refusals(observed("s1").act(lost("n2"))) == [None, None, None, "mode"]
     site = Site(jobs={"j1": ScopeRule(mode="observe")}, notify=False)
     assert refusals(site.act(incident("job.oom", "page"))) == ["mode"]
     site = Site(faults={"node.lost": FaultRule(mode="observe")})
     assert refusals(site.act(lost("n2"))) == ["mode"] * 3
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(49, RESTART), (50, [])])
+@pytest.mark.parametrize(("seconds", "expected"), [(49, CLOSED_FIRST), (50, [])])
 def test_advised_actions_wait_for_an_approval_until_its_time_is_over(seconds, expected):
     site = Site(mode="advise", approval_seconds=50.0)
     cause = lost("n2")
@@ -575,7 +579,7 @@ def test_an_amended_restart_frees_only_the_spare_of_the_node_that_is_back(own_sp
 @pytest.mark.parametrize("is_saved", [False, True])
 def test_an_order_that_replaces_a_lost_spare_waits_for_the_snapshot_of_the_first(is_saved):
     site = Site()
-    snapshot, _, first = site.act(lost("n2"))
+    _, snapshot, _, first = site.act(lost("n2"))
     if is_saved:
         site.result(snapshot, "done")
     site.council.nodes.reject_spare("s1")
@@ -722,8 +726,7 @@ def test_a_job_in_a_crash_loop_is_not_restarted_while_another_is():
 def test_a_lost_node_that_was_deleted_from_scheduler_and_fleet_is_released(is_in_fleet):
     site = Site()
     actions = site.act(incident("node.lost", nodes=["idle"], jobs=()))
-    quarantine = next(action for action in actions if action.action == "quarantine")
-    site.result(quarantine, "failed", reason_code="no_such_node")
+    site.result(*actions, "failed", reason_code="no_such_node")
     if not is_in_fleet:
         nodes = tuple(node for node in site.fleet.nodes if node.node != "idle")
         site.council.set_fleet(replace(site.fleet, nodes=nodes))
@@ -917,7 +920,7 @@ def test_actions_that_the_breaker_holds_are_ordered_once_when_it_closes():
     site.act(lost("idle"))
     assert refusals(site.act(lost("n2"))) == [None, "brake", "brake"]
     assert site.turn(129.5) == []
-    assert ordered(site.turn(130.0)) == RESTART
+    assert ordered(site.turn(130.0)) == CLOSED_FIRST
     assert site.turn(130.0) == []
 
 
@@ -934,28 +937,28 @@ def test_held_actions_follow_when_the_operator_ends_the_hold(begin, end, target)
     site.command(begin, target)
     assert set(ordered(site.act(lost("n2")))) <= {"snapshot"}
     assert site.turn(NOW + 5) == []
-    assert ordered(site.command(end, target, NOW + 6)) == RESTART
+    assert ordered(site.command(end, target, NOW + 6)) == CLOSED_FIRST
 
 
-def test_a_quarantine_that_a_limit_refused_follows_when_there_is_room():
+def test_a_drain_that_a_limit_refused_follows_when_there_is_room():
     site = Site(cluster_actions_per_hour=1)
     site.act(hot("own"))
     assert refusals(site.act(lost("idle"))) == ["limit"]
     assert site.turn(NOW + 3599) == []
-    assert ordered(site.turn(NOW + 3600)) == ["quarantine"]
+    assert ordered(site.turn(NOW + 3600)) == ["drain"]
 
 
 # --- orders without effect ---
 
 
-def test_a_failed_quarantine_is_ordered_again_after_growing_pauses_and_counts_once():
+def test_a_failed_drain_is_ordered_again_after_growing_pauses_and_counts_once():
     site = Site(cluster_actions_per_hour=1)
     now = NOW
     [order] = site.act(lost("idle"))
     for pause in (120, 240):
         assert site.result(order, "failed", now) + site.turn(now + pause - 1) == []
         [order] = site.turn(now := now + pause)
-        assert (order.action, order.refusal) == ("quarantine", None)
+        assert (order.action, order.refusal) == ("drain", None)
     assert site.result(order, "done", now) + site.turn(now + 9000) == []
     assert site.recovery.safety.offenders == {"idle": [NOW]}
 

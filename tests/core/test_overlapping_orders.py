@@ -131,7 +131,7 @@ def test_results_of_orders_that_were_overtaken_change_no_decision(seed):
 def test_a_schedulers_report_releases_a_node_only_between_its_removal_and_its_repair():
     """A report may have been read before the removal, and a repair ends with its own check."""
     seen = set()
-    for seed in SEEDS:
+    for seed in range(40):
         day = SlowDay(seed)
         for _ in range(30):
             day.happen()

@@ -43,7 +43,7 @@ def start(cluster, job, *gpus):
 
 
 def lose_gpu(cluster, gpu):
-    cluster.signal("xid", node="n1", gpu=gpu, value=79)
+    cluster.signal("xid", node="n1", gpu=gpu, value=79, text=f"GPU {gpu} has fallen off the bus")
     cluster.run(3)
 
 
@@ -89,15 +89,23 @@ def test_a_broken_gpu_ends_only_the_jobs_that_use_it(cluster, gpus, ended):
     assert {order for order in orders(cluster) if order.endswith("n1")} == {removal}
 
 
-def test_jobs_with_unknown_gpus_are_named_and_the_one_that_fails_is_restarted(cluster):
+@pytest.mark.parametrize(
+    ("given", "ended"), [({"n1": (1, 2)}, ["a"]), ({"n1": (0,)}, []), ({"n1": ()}, []), ({}, [])]
+)
+def test_a_job_with_unknown_gpus_that_fails_is_restarted_if_it_was_given_the_broken_one(
+    cluster, given, ended
+):
     start(cluster, "a")
     start(cluster, "b")
     lose_gpu(cluster, 2)
     (incident,) = cluster.council.open.values()
     assert "check whether a of ada, b of ada can still work" in incident.explanation
-    send(cluster, "process_exit", "b", 1, rank=0)
-    cluster.run(15)
-    assert restarted(cluster) == ["b"]
+    send(cluster, "process_exit", "a", 1, rank=0)
+    cluster.run(5)
+    report(cluster, "running", gpus=given)
+    cluster.run(10)
+    assert restarted(cluster) == ended
+    assert state_of(cluster) == ("recovering" if ended else "running")
 
 
 def test_the_restart_of_a_neighbour_that_fails_is_offered_for_approval(cluster):
@@ -108,6 +116,7 @@ def test_the_restart_of_a_neighbour_that_fails_is_offered_for_approval(cluster):
     lose_gpu(cluster, 2)
     (incident,) = cluster.council.open
     send(cluster, "process_exit", "a", 1, rank=0)
+    report(cluster, "running", gpus={"n1": (2,)})
     cluster.run(15)
     assert f"approve {incident[:8]}" in cluster.council.state.jobs["a@7"].condition.advice
     cluster.command("approve", incident)
@@ -126,7 +135,9 @@ def test_a_neighbour_stays_when_it_has_the_node_to_itself_until_its_own_gpu_fail
     assert restarted(cluster) == ["a", "b"]
 
 
-def test_two_gpus_that_fail_together_are_a_fault_of_the_whole_node(cluster):
+def test_two_gpus_that_fail_together_end_the_plain_jobs_that_use_them(cluster):
+    start(cluster, "c", 0)
+    start(cluster, "d")
     start(cluster, "a", 2)
     start(cluster, "b", 1)
     lose_gpu(cluster, 2)
@@ -552,8 +563,10 @@ def test_orders_wait_only_for_the_snapshot_of_a_job_that_can_save(cluster, has_s
     cluster.run(2)
     lose_gpu(cluster, 2)
     found = {action.action: action for action in cluster.actions()}
-    assert (found["snapshot"].decision_id in found["drain"].after) == has_sdk
-    assert (found["snapshot"].decision_id in found["restart"].after) == has_sdk
+    assert found["drain"].after == ()
+    awaited = {name for name in found if found[name].decision_id in found["restart"].after}
+    assert awaited == ({"drain", "snapshot"} if has_sdk else {"drain"})
+    assert bool(found["restart"].target.end_first) != has_sdk
 
 
 @pytest.mark.parametrize(("last", "state"), [("failed", "failed"), ("running", "finished")])
@@ -571,8 +584,10 @@ def test_a_failed_job_that_is_forgotten_before_its_restart_stays_failed(cluster,
     assert [shown.advice for shown in down] == [SUBMIT_AGAIN] * (state == "failed")
 
 
-def test_a_job_that_slurm_is_slow_to_end_for_its_restart_waits_and_wakes_a_person(cluster):
-    start(cluster, "a", 2)
+@pytest.mark.parametrize("nodes", [["n1"], ["n1", "n2"]])
+def test_a_job_that_slurm_is_slow_to_end_waits_and_wakes_a_person_if_it_is_large(cluster, nodes):
+    send(cluster, "job", "a", 1, slots=[[node, 0] for node in nodes], synchronous=False)
+    send(cluster, "rank_gpus", "a", uuids=[[0, "GPU-n1-2"]])
     cluster.run(2)
     lose_gpu(cluster, 2)
     report(cluster, "ending")
@@ -581,7 +596,7 @@ def test_a_job_that_slurm_is_slow_to_end_for_its_restart_waits_and_wakes_a_perso
     cluster.run(65)
     condition = cluster.council.state.jobs["a@7"].condition
     assert (condition.state, condition.reason_code) == ("waiting", "ending")
-    assert condition.needs_person
+    assert condition.needs_person == (len(nodes) > 1)
 
 
 def test_a_release_ends_the_incident_of_a_job_that_only_its_owner_can_start_again(cluster):

@@ -197,7 +197,7 @@ def test_working_node_is_drained_only_if_a_spare_is_free() -> None:
     driver = CouncilDriver(a_fleet(10, spares=1), drain_needs_spare=True)
     driver.vote_faulty("n0")
     driver.vote_faulty("n1", "gpu.thermal", "drain")
-    assert [action.refused for action in driver.actions("drain")] == [
+    assert [action.refused for action in driver.actions("drain") if action.node == "n1"] == [
         "limit: no spare is left, and n1 still works"
     ]
     other = CouncilDriver(a_fleet(10, spares=1))
@@ -352,7 +352,7 @@ def test_release_of_a_node_is_ordered_after_its_quarantine() -> None:
         False,
     )
     assert release.fence > quarantine.fence
-    assert release.after == (quarantine.decision_id,)
+    assert release.after == (driver.executed("drain")[0].decision_id, quarantine.decision_id)
     assert release.incident == quarantine.incident
     assert "ann: because" in release.reason
     driver.command("release", "n7")

@@ -10,7 +10,8 @@ const EVERY_MS = 60000;
 
 const hours = (count) => (count >= 100 ? Math.round(count).toLocaleString("en") : figure(count, 3));
 const times = (found) => (found ? t("median {median}, longest {longest}", { median: span(found.median_seconds), longest: span(found.longest_seconds) }) : t("no entries"));
-const mtbf = (share) => (share.mtbf_hours !== null ? span(share.mtbf_hours * 3600) : share.goodput === null ? t("unknown") : t("no failure"));
+const mtbf = (share) => (share.mtbf_hours !== null ? span(share.mtbf_hours * 3600) : share.job_hours ? t("no failure") : t("unknown"));
+const held = (share) => hours(share.gpu_hours + share.unknown_gpu_hours);
 const Part = ({ title, heads, rows, isCompact }) => html`<section aria-label=${title}><h2>${title}</h2><${Table} caption=${title} heads=${heads} rows=${rows} isCompact=${isCompact} /></section>`;
 
 export function ReportPage() {
@@ -19,15 +20,14 @@ export function ReportPage() {
   const head = html`<h1>${t("Report")}</h1><div class="tools"><${Range} value=${range} set=${setRange} /></div>`;
   if (!report) return html`${head}<${Wait} error=${error} />`;
   const { total } = report;
-  const known = total.goodput !== null;
+  const known = total.job_hours > 0;
   const facts = [
-    [t("goodput"), percent(total.goodput)], [t("GPU-hours lost"), known ? `${hours(total.lost_gpu_hours)} / ${hours(total.gpu_hours)}` : t("unknown")],
+    [t("goodput"), percent(total.goodput)], [t("GPU-hours lost"), known ? `${hours(total.lost_gpu_hours)} / ${held(total)}` : t("unknown")],
     [t("interruptions"), known ? total.interruptions : t("unknown")], ["MTBF", mtbf(total)], [t("time to detect"), times(report.detection)],
     [t("time to recover"), times(report.recovery)], [t("incidents"), report.incidents], [t("false alarms"), report.false_alarms.length],
   ];
   const figures = [t("goodput"), t("GPU-hours"), t("GPU-hours lost"), t("interruptions"), "MTBF"];
-  const row = (totals) => (totals.goodput === null ? [t("unknown"), hours(totals.unknown_gpu_hours), "", "", ""]
-    : [percent(totals.goodput), hours(totals.gpu_hours), hours(totals.lost_gpu_hours), totals.interruptions, mtbf(totals)]);
+  const row = (totals) => [totals.goodput === null ? t("unknown") : percent(totals.goodput), held(totals), hours(totals.lost_gpu_hours), totals.interruptions, mtbf(totals)];
   // A column that the period covers only in part would look like a drop.
   const whole = report.columns.filter(({ begin }) => begin >= Math.max(report.since, report.recorded_since) && begin + report.column_seconds <= report.until);
   const columns = whole.length > 1 ? whole : report.columns;

@@ -65,7 +65,7 @@ class Thresholds:
     #: Response to a process that is no rank, and was killed at a memory limit of its own. A single
     #: log does not show what is a rank, and is read because something has failed.
     own_limit_oom_response: Response = "watch"
-    #: An operator is paged for a port that has been down for so long while its job steps on.
+    #: A port that has been down for so long drains its node, even if its job steps on.
     down_port_page_seconds: float = 60.0
     #: Ports of one node that went down within this time of each other have one cause.
     ports_together_seconds: float = inf

@@ -35,8 +35,6 @@ class OperatorCommands:
         """Carry out one command."""
         incident = self.store.incidents.get(event.target)
         guard = self._known.recovery.guard
-        if event.kind == "false_alarm":
-            self._nodes.cancel_repairs(event.target)
         match event.kind:
             case "pause" | "resume":
                 guard.paused = event.kind == "pause"
@@ -59,7 +57,8 @@ class OperatorCommands:
             case "ack" if incident is not None:
                 incident.details.acknowledged = event.who
             case "false_alarm" if incident is not None:
-                return self._dismiss(incident, event, now)
+                decisions = self._dismiss(incident, event, now)
+                return decisions + self._nodes.note_false_alarm(incident.id, event.who, now)
             case _:
                 pass
         return []

@@ -50,7 +50,7 @@ class Reconciler:
         """Compare what is with what should be, for all nodes and jobs."""
         store = self._store
         states = self._nodes.states
-        decisions = self._nodes.release_deleted(now)
+        decisions = self._nodes.release_deleted(now) + self._nodes.reopen(now)
         decisions += states.refresh(sorted(states.without_faults(now)), now)
         decisions += self._jobs.observe(now)
         decisions += self.settle(now)

@@ -81,6 +81,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         switched_wall: when it was last suspended or resumed, seconds since 1970; 0: never.
         ran_seconds: how long it had run until then; None: unknown.
         question: number of the witnesses' request that this answers; 0: they have made none.
+        gpus: node -> the indices of the GPUs that it was given there. A view has only broken nodes.
     """
 
     state: SchedulerState
@@ -98,6 +99,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     switched_wall: float = 0.0
     ran_seconds: float | None = None
     question: int = 0
+    gpus: dict[str, tuple[int, ...]] = {}
 
     def is_reported_since(self, began_t: float) -> bool:
         """Return whether a webhook receiver has reported this of the attempt that began then."""

@@ -1,4 +1,4 @@
-"""Find the jobs that run beside a broken GPU, and are not known to use it.
+"""Find the jobs that run beside a broken part, and are not known to use it.
 
 Taking a node out of service and ending a job are two decisions. Such a job may finish on its
 drained node, and is restarted only if it fails.
@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from detectors.core.cluster.job_state import ENDED_SECONDS, JobState
 from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.window import NEVER
+from outrider.catalogue.faults import FAULTS, MACHINE_CULPRITS
 from outrider.incidents import Vote
 from outrider.signals import Subject
 
@@ -17,9 +18,12 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     """Return a vote that names the jobs which its fault must not end."""
     gpu = vote.subject
     is_named = gpu.gpu is not None or gpu.pci or gpu.uuid
-    if vote.culprit != "gpu" or not is_named or gpu.node not in cluster.row:
+    if gpu.node not in cluster.row or vote.culprit not in MACHINE_CULPRITS:
         return vote
     listed = cluster.jobs_on(str(gpu.node))
+    if vote.culprit != "gpu" or not is_named:
+        plain = [job for job in listed if job.is_plain and not _is_named_by(vote, job, cluster)]
+        return vote if FAULTS[vote.fault].loses_host else _sparing(vote, plain, plain)
     # One whose ranks have only just ended may be the one that was hit.
     fault_t = vote.t if vote.details.since is None else vote.details.since
     newest_t = max([fault_t - ENDED_SECONDS, *(state.attempt_start_t for state in listed)])
@@ -29,13 +33,26 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     is_shared = len(jobs) > 1 or has_had_other or gpu.node in cluster.shared_nodes
     # A job that reports steps trains, so it has the GPUs of a node on which it is alone.
     unknown = [state for state in jobs if uses[state.key] is None and (is_shared or state.is_plain)]
-    spared = unknown + [state for state in listed if uses[state.key] is False]
+    unhit = [state for state in listed if uses[state.key] is False]
+    return _sparing(vote, unknown + unhit, unknown)
+
+
+def _is_named_by(vote: Vote, state: JobState, cluster: ClusterState) -> bool:
+    """Return whether a node's fault names a job's GPU, or the job if it needs the network."""
+    subjects = (vote.subject, *(piece.subject for piece in vote.evidence))
+    node = Subject(node=vote.subject.node)
+    if len(state.node_ranks) > 1 and any(subject.job == state.name for subject in subjects):
+        return True
+    return any(_uses(state, subject | node, cluster) for subject in subjects)
+
+
+def _sparing(vote: Vote, spared: list[JobState], unknown: list[JobState]) -> Vote:
     if not spared:
         return vote
     reason = vote.reason
     if unknown and (vote.response == "restart" or vote.details.may_stop_jobs):
         names = ", ".join(map(_with_owner, unknown))
-        reason += f"; check whether {names} can still work: it is not known which GPUs they use"
+        reason += f"; check whether {names} can still work: it is not known which parts they use"
     details = replace(vote.details, bystanders=sorted(state.key for state in spared))
     return replace(vote, reason=reason, details=details)
 

@@ -13,7 +13,7 @@ import msgspec
 from outrider.model.job_keys import id_of, job_key, name_of
 
 #: `start`: before the first step; `restart`: between two attempts; `redo`: steps that are repeated;
-#: `pause`: no steps within an attempt; `unknown`: the job has never reported a step.
+#: `pause`: no steps within an attempt; `unknown`: the job runs, and has never reported a step.
 Use = Literal["train", "start", "restart", "redo", "pause", "unknown"]
 
 #: Steps are a pause apart if they take this many times as long as usual, and the margin more.
@@ -54,6 +54,7 @@ class JobNow(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         runs: none of its ranks has stopped; `holds`: it runs or is down; `finished`: it ended well.
         has_failed: a fault has ended it, and it is not started again.
+        is_down: it has an outage; `is_plain`: it will report no steps.
     """
 
     attempt: int
@@ -63,6 +64,8 @@ class JobNow(msgspec.Struct, frozen=True, kw_only=True):
     holds: bool = True
     finished: bool = False
     has_failed: bool = False
+    is_down: bool = False
+    is_plain: bool = False
 
 
 class Account(msgspec.Struct, kw_only=True):
@@ -215,16 +218,21 @@ class JobTime:
         for job, now in jobs.items():
             if now.holds and (now.runs or job in self.accounts):
                 account = self._account(job, now, wall)
+                start = (id_of(job), now.attempt)
+                if now.is_plain and account.step < 0:
+                    self._follow_ranks(account, now, wall)
+                else:
+                    account.is_restarted = start != (account.launch, account.attempt)
                 account.seen = max(account.seen, wall)
                 account.gpus = now.gpus
-                start = (id_of(job), now.attempt)
-                account.is_restarted = start != (account.launch, account.attempt)
         for job, account in list(self.accounts.items()):
             has_finished = job in jobs and jobs[job].finished
             if has_finished or wall - account.seen > RELEASE_SECONDS:
                 self._release(account)
                 account.is_finished |= has_finished
             elif job in jobs and jobs[job].has_failed and not account.is_released:
+                if jobs[job].is_plain and account.step < 0:
+                    self._follow_ranks(account, jobs[job], wall)
                 account.seen, account.is_restarted = wall, True  # a stop, however short
                 self._release(account)
             if wall - account.seen > FORGET_SECONDS:
@@ -232,6 +240,15 @@ class JobTime:
         released = [job for job, account in self.accounts.items() if account.is_released]
         for job in released[:-RELEASED_MAX]:
             del self.accounts[job]
+
+    def _follow_ranks(self, account: Account, now: JobNow, wall: float) -> None:
+        """Count a plain job's time as lost from the failure of its ranks to its next start."""
+        has_started = now.attempt != account.attempt
+        if account.is_restarted or has_started or now.is_down:
+            self._add(account, "restart" if account.is_restarted else "unknown", account.seen)
+            self._add(account, "restart", wall)
+        account.is_restarted = now.is_down and not has_started
+        account.attempt = now.attempt
 
     def shift(self, seconds: float) -> None:
         """Follow a clock that was set by `seconds`: no time has passed, and none is counted."""

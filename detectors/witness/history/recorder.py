@@ -225,4 +225,6 @@ class HistoryRecorder:
             holds=(is_heard or is_down) and not is_over,
             finished=history.ended == "ended",
             has_failed=is_down and is_over,
+            is_down=is_down,
+            is_plain=history.seen is not None and history.seen.is_plain,
         )

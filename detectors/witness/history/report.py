@@ -40,7 +40,8 @@ class Share(msgspec.Struct, kw_only=True):
     """The GPU-hours of a job, a team or the site.
 
     Attributes:
-        gpu_hours: trained and lost together; `unknown_gpu_hours`: of jobs that report no steps.
+        gpu_hours: of jobs that report steps; `unknown_gpu_hours`: of the others.
+        lost_gpu_hours: of both; the others lose only the time in which they are down.
         goodput: trained, as a share of `gpu_hours`; None: unknown.
         interruptions: times that a fault stopped a job; `mtbf_hours`: job hours for each.
     """
@@ -204,6 +205,8 @@ def site_report(
     chart = _Chart(period.until if first is None else first, period.until)
     owners = {(interval.job, interval.owner) for interval in intervals if interval.owner}
     owners_of = Counter(job for job, _ in owners)
+    stepless = {(found.job, found.run) for found in intervals if found.use == "unknown"}
+    stepless -= {(found.job, found.run) for found in intervals if found.use in ("train", "redo")}
     for interval, fault in _with_faults(intervals, period.records):
         row = interval.job
         if interval.owner and owners_of[row] > 1:
@@ -215,8 +218,10 @@ def site_report(
             shares.append(teams.setdefault(team, Share(name=team)))
         begin, end = max(interval.begin, period.since), min(interval.end, period.until)
         hours = (end - begin) / 3600
+        has_steps = interval.use != "unknown" and (interval.job, interval.run) not in stepless
         for share in shares:
-            _add(share, interval, hours, is_interruption=bool(fault) and interval.use != "redo")
+            share.interruptions += bool(fault) and interval.use != "redo"
+            _add(share, interval, hours, has_steps=has_steps)
         chart.add(interval, begin, end)
         if interval.use in OTHER_CAUSES:
             name = fault or OTHER_CAUSES[interval.use]
@@ -273,17 +278,16 @@ def _which_gpu(entry: NodeLogEntry) -> object:
     return values.get("uuid") or (values.get("serial"), values.get("pci"), values.get("gpu"))
 
 
-def _add(share: Share, interval: UsageInterval, hours: float, *, is_interruption: bool) -> None:
-    if interval.use == "unknown":
-        share.unknown_gpu_hours += interval.gpus * hours
-        return
+def _add(share: Share, interval: UsageInterval, hours: float, *, has_steps: bool) -> None:
     share.job_hours += hours
-    share.gpu_hours += interval.gpus * hours
+    if has_steps:
+        share.gpu_hours += interval.gpus * hours
+    else:
+        share.unknown_gpu_hours += interval.gpus * hours
     if interval.use == "train":
         share.trained_gpu_hours += interval.gpus * hours
-    else:
+    elif interval.use != "unknown":
         share.lost_gpu_hours += interval.gpus * hours
-    share.interruptions += is_interruption
     share.goodput = share.trained_gpu_hours / share.gpu_hours if share.gpu_hours else None
     share.mtbf_hours = share.job_hours / share.interruptions if share.interruptions else None
 

@@ -62,9 +62,10 @@ def next_alerts(
             alerts[at] = replace(alerts[at], is_over=False, since=wall)
     has_own = any(alert.incident == record.incident and not alert.standing for alert in alerts)
     severity = _severity_of_fault(record)
-    if not has_own and (
-        not alerts or record.out_of_service or (is_ongoing and severity == "critical")
-    ):
+    is_more_urgent = severity == "critical" or (
+        severity == "warning" and all(alert.severity == "info" for alert in alerts)
+    )
+    if not has_own and (not alerts or record.out_of_service or (is_ongoing and is_more_urgent)):
         alert = _new_alert(record, severity, "", wall)
         alerts.insert(0, replace(alert, is_over=not lasts(alert)))
     return tuple(alerts)
@@ -86,11 +87,15 @@ def urgent_alerts(record: IncidentRecord) -> Iterator[IncidentAlert]:
 
 def concerns_site(record: IncidentRecord) -> bool:
     """Return whether an incident counts for the site's health; a program's own failure does not."""
-    has_exited = record.culprit in ("app", "data") and record.details.exit_code is not None
     is_urgent = any(
         alert.severity == "critical" and not alert.is_over for alert in urgent_alerts(record)
     )
-    return is_urgent or not (has_exited or record.details.left_to_owner)
+    return is_urgent or not _is_owners_matter(record)
+
+
+def _is_owners_matter(record: IncidentRecord) -> bool:
+    has_exited = record.culprit in ("app", "data") and record.details.exit_code is not None
+    return has_exited or bool(record.details.left_to_owner)
 
 
 def is_next_diagnosis(earlier: IncidentRecord, later: IncidentRecord) -> bool:
@@ -115,7 +120,7 @@ def _severity_of_fault(record: IncidentRecord) -> Severity:
     )
     if is_blind or is_wasted:
         return "critical"
-    return "info" if entry.severity == "info" else "warning"
+    return "info" if entry.severity == "info" or _is_owners_matter(record) else "warning"
 
 
 def _escalations(
@@ -127,7 +132,7 @@ def _escalations(
         if condition is not None and condition.needs_person:
             yield "critical", condition.reason_code
         elif outage.reason_code == PROGRAM_FAILED and not record.details.left_to_owner:
-            yield "warning", PROGRAM_FAILED  # its owner expects it to be restarted
+            yield "info", PROGRAM_FAILED  # its owner expects it to be restarted
 
 
 def _job_keys(record: IncidentRecord) -> set[str]:

@@ -89,6 +89,7 @@ class Machine:
         stop_order: the order that has taken it out of service; `stopped_t`: when that arrived.
         is_reported_broken: a witness has told its agent so.
         was_flawed: it has had a flaw during the run.
+        is_cut_off: its management network is away; `was_cut_off`: during the run.
         is_vouched_for: a person has returned it to service in spite of its flaw.
         rank_failures: how many ranks have died on it without being asked to.
     """
@@ -98,6 +99,7 @@ class Machine:
         self.name = name
         self.flaw: Flaw | None = None
         self.was_flawed = False
+        self.is_cut_off = self.was_cut_off = False
         self.is_vouched_for = False
         self.is_reported_broken = False
         self._broken_number = 0
@@ -135,6 +137,13 @@ class Machine:
             self.copies.clear()
             for process in self.processes:
                 process.is_lost = True
+
+    def cut_network(self, *, is_cut: bool) -> None:
+        """Take its management network away, or bring it back. Its processes run on."""
+        self.is_cut_off = is_cut
+        self.was_cut_off = True
+        for nodes in (self._agents.muted, self._agents.delayed):
+            (nodes.add if is_cut else nodes.discard)(self.name)
 
     def repair(self) -> None:
         """Remove its flaw."""

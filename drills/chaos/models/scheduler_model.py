@@ -10,6 +10,7 @@ from drills.chaos.story import JobSpec, Violation
 
 PEOPLE_WIN: Final = "no decision of a person undone"
 KEEPS_NODES: Final = "a job keeps what it holds"
+NO_FILE_LOST: Final = "no file lost"
 #: Until a scheduler notices that a node is gone, and between its SIGTERM and SIGKILL, seconds.
 NODE_TIMEOUT_SECONDS: Final = 40.0
 KILL_SECONDS: Final = 30.0
@@ -26,6 +27,7 @@ class Submission:
     Attributes:
         spare_of: the job that has requested it; `is_withdrawn`: that no longer waits for it.
         on_host_lost: called before the scheduler ends it for a node without power.
+        on_next_link: submits the next link of a chain.
     """
 
     spec: JobSpec
@@ -33,6 +35,7 @@ class Submission:
     spare_of: str = ""
     is_withdrawn: Callable[[], bool] = lambda: False
     on_host_lost: Callable[[], None] = lambda: None
+    on_next_link: Callable[[], None] = lambda: None
 
 
 class SchedulerModel(Protocol):

@@ -14,6 +14,7 @@ from alerts.schedulers.base import Scheduler
 from alerts.schedulers.ranks import DamagedError, read_map
 from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import (
+    QueuedJob,
     SlurmAllocation,
     SlurmJob,
     SlurmNode,
@@ -26,6 +27,7 @@ from drills.chaos.models.scheduler_model import (
     KEEPS_NODES,
     KILL_SECONDS,
     MAINTENANCE,
+    NO_FILE_LOST,
     NODE_TIMEOUT_SECONDS,
     PEOPLE_WIN,
     Note,
@@ -59,7 +61,10 @@ class _Node:
 
 @dataclass(slots=True)
 class _Job:
-    """`tasks`: node -> its process. A job that has some and does not run is completing."""
+    """`tasks`: node -> its process. A job that has some and does not run is completing.
+
+    `log_at_risk`: the file that its next start would empty, though Slurm alone would not start it.
+    """
 
     number: int
     submission: Submission
@@ -77,6 +82,12 @@ class _Job:
     begin_t: float = 0.0
     ended_t: float = 0.0
     suspend_wall: float = 0.0
+    submit_wall: float = 0.0
+    eligible_wall: float = 0.0
+    start_wall: float = 0.0
+    output: str = "/job.out"
+    log_at_risk: str = ""
+    admin_comment: str = ""
 
     @property
     def is_completing(self) -> bool:
@@ -133,9 +144,10 @@ class SlurmModel:
 
     def _complete(self, job: _Job, now: float) -> None:
         for name, task in list(job.tasks.items()):
-            if now >= job.ended_t + KILL_SECONDS:
+            is_reached = not self._machines[name].is_cut_off
+            if is_reached and now >= job.ended_t + KILL_SECONDS:
                 task.kill()
-            if task.code is not None or self._nodes[name].is_down:
+            if (is_reached and task.code is not None) or self._nodes[name].is_down:
                 del job.tasks[name]
         if self.has_queue:
             self.occupy_idle_nodes(is_on=True)
@@ -146,14 +158,18 @@ class SlurmModel:
             self._requeue(job)
         else:
             self._end(job, "FAILED" if any(codes) else "COMPLETED")
+            if job.submission.spec.is_chain and job is self._named(job.submission.spec.label):
+                job.submission.on_next_link()
+                self._named(job.submission.spec.label).submit_wall = job.submit_wall
 
     def _end(self, job: _Job, state: str) -> None:
         self._note(f"slurm: job {job.number} ({job.submission.spec.label}) is {state}")
         job.state = state
         job.ended_t = time.monotonic()
         for task in job.tasks.values():
-            task.freeze(is_frozen=False)
-            task.terminate()
+            if not task.machine.is_cut_off:
+                task.freeze(is_frozen=False)
+                task.terminate()
 
     def _requeue(self, job: _Job) -> None:
         self._end(job, "PENDING")
@@ -183,6 +199,7 @@ class SlurmModel:
                 node.is_drained or node.is_down or (node.is_occupied and not gpu) or name in busy
             )
             and self._machines[name].has_power
+            and not self._machines[name].is_cut_off
         ]
 
     def _idle_for(self, job: _Job) -> list[str]:
@@ -202,7 +219,7 @@ class SlurmModel:
         if time.monotonic() < job.begin_t:
             return "BeginTime"
         for other in self._jobs.values():  # --dependency=singleton
-            if other is job or job.submission.spare_of:
+            if other is job or job.submission.spare_of or spec.is_chain:
                 break
             if other.submission.spec == spec and (other.state in _ACTIVE or other.tasks):
                 return "Dependency"
@@ -225,7 +242,11 @@ class SlurmModel:
             job.hold_reason = FAILED_PROLOG
             job.has_failed_prolog = True
             return
+        if job.output == job.log_at_risk:
+            self.violations.append(Violation(NO_FILE_LOST, f"job {job.number} empties its log"))
         job.state = "RUNNING"
+        job.log_at_risk = ""
+        job.start_wall = time.time()
         job.last_nodes = tuple(nodes)
         job.batch_host = nodes[0]
         self._note(
@@ -260,7 +281,8 @@ class SlurmModel:
     def submit(self, submission: Submission) -> None:
         number = self._numbers.pop()
         comment = submission.spare_of and spare_comment(self.launch_of(submission.spare_of))
-        self._jobs[number] = _Job(number, submission, comment=comment)
+        job = self._jobs[number] = _Job(number, submission, comment=comment)
+        job.submit_wall = job.eligible_wall = time.time()
 
     def cancel(self, job: str) -> None:
         found = self._named(job)
@@ -364,6 +386,23 @@ class SlurmModel:
         await self._ask()
         return allocations_of([*map(self._show_job, self._jobs.values())])
 
+    async def jobs_of(self, user: int) -> list[QueuedJob]:
+        await self._ask()
+        return [
+            QueuedJob(job.number, job.number, job.restarts, *times, "", spec.name)
+            for job in self._jobs.values()
+            if job.state in _ACTIVE and USER_IDS[(spec := job.submission.spec).user] == user
+            for times in [(job.submit_wall, job.eligible_wall)]
+        ]
+
+    async def script(self, job: str) -> str:
+        await self._ask()
+        return "#SBATCH --open-mode=append" * self._numbered(job).submission.spec.has_sdk
+
+    async def cancel_job(self, job: str) -> None:
+        await self._ask()
+        self._end(self._numbered(job), "CANCELLED")
+
     async def job(self, job_id: int) -> SlurmJob:
         await self._ask()
         return self._show_job(self._numbered(str(job_id)))
@@ -406,6 +445,11 @@ class SlurmModel:
             required=job.required,
             reason=self._why_pending(job) if job.state == "PENDING" else "",
             suspend_wall=job.suspend_wall,
+            start_wall=job.start_wall,
+            failed_wall=(time.time() - time.monotonic() + job.ended_t - 0.001)
+            * (job.state == "FAILED"),
+            output=job.output,
+            admin_comment=job.admin_comment,
         )
 
     async def update(self, *words: str) -> None:
@@ -416,9 +460,11 @@ class SlurmModel:
             self._update_node(values["NodeName"], values["State"], values.get("Reason", ""))
             return
         job = self._numbered(values["JobId"])
-        if job.state != "PENDING" and values.keys() - {"JobId", "Comment"}:
+        if job.state != "PENDING" and values.keys() - {"JobId", "Comment", "AdminComment"}:
             raise parse_error("Job is no longer pending execution")
         job.comment = values.get("Comment", job.comment)
+        job.admin_comment = values.get("AdminComment", job.admin_comment)
+        job.output = values.get("StdOut", job.output)
         if "ReqNodeList" in values:
             job.required = tuple(filter(None, values["ReqNodeList"].split(",")))
         if "ExcNodeList" in values:
@@ -429,7 +475,10 @@ class SlurmModel:
     def _update_node(self, name: str, state: str, reason: str) -> None:
         node = self._nodes[name]
         self._note(f"scontrol: {name} {state}")
-        if state != "RESUME" and not self._machines[name].was_flawed:
+        machine = self._machines[name]
+        if state != "RESUME" and not (
+            machine.was_flawed or (state == "DRAIN" and machine.was_cut_off)
+        ):
             self.violations.append(Violation(HEALTHY_UNTOUCHED, f"{name} is set to {state}"))
         if state == "RESUME":
             if node.reason == MAINTENANCE:
@@ -444,6 +493,8 @@ class SlurmModel:
     async def command(self, *words: str) -> None:
         await self._ask()
         self.changes += 1
+        if words[0] == "notify":
+            return
         job = self._numbered(words[-1])
         self._note(f"scontrol: {' '.join(words)}")
         needs_active_job = words[0] != "requeuehold" or "Incomplete" in words
@@ -456,7 +507,10 @@ class SlurmModel:
                 text = f"job {job.number} was {job.state} and is requeued"
                 self.violations.append(Violation(PEOPLE_WIN, text))
             self._check_kept(job)
+            if job.state == "FAILED" and job.submission.spec.is_left_to_owner:
+                self.violations.append(Violation(PEOPLE_WIN, f"job {job.number} was to stay ended"))
             if job.state != "PENDING":
+                job.log_at_risk = "" if job.submission.spec.has_sdk else job.output
                 self._requeue(job)
         job.hold_reason = "" if words[0] == "release" else "JobHeldAdmin"
 

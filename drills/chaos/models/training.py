@@ -13,6 +13,7 @@ from outrider.signals import Signal
 
 NO_STEP_LOST: Final = "no step lost"
 HEALTHY_UNTOUCHED: Final = "nothing healthy touched"
+ONE_COPY: Final = "one copy runs"
 START_SECONDS: Final = 3.0
 STEP_SECONDS: Final = 3.0
 WRITE_SECONDS: Final = 1.0
@@ -183,6 +184,9 @@ class TrainingModel:
 
     def advance(self, now: float) -> None:
         """Let its ranks work."""
+        copies = {rank.key for rank in self.live_ranks() if rank.is_working and rank.has_trained}
+        if len(copies) > 1 and not self.spec.has_sdk:
+            self.violations.append(Violation(ONE_COPY, f"{self.label} runs twice, without a fence"))
         for key, attempt in list(self.attempts.items()):
             ranks = list(attempt.ranks.values())
             for rank in ranks:

@@ -54,6 +54,14 @@ def is_planned(incident: Incident) -> bool:
     return incident.fault == "job.planned_stop"
 
 
+def silent_nodes(incident: Incident) -> set[str]:
+    """Return the nodes that an incident takes for lost, although their processes may still run."""
+    if incident.fault not in ("node.lost", "node.hung", "domain.lost"):
+        return set()
+    are_off = (piece.subject.node for piece in incident.evidence if piece.kind == "power")
+    return set(incident.nodes).difference(are_off)
+
+
 def affects_many_nodes(incident: Incident) -> bool:
     """Return whether an incident can explain those of other nodes."""
     return "other_nodes" in _entry(incident).explains

@@ -133,6 +133,10 @@ class IncidentStore:
             if node in (fault.details.released or ())
         ]
 
+    def is_plain(self, state: JobState) -> bool:
+        """Return whether a job has been plain in all its attempts."""
+        return state.is_plain and not self.known.job(state.key).is_attached
+
     def moving_to(self, node: str) -> list[JobState]:
         """Return the jobs whose restart under way moves a slot to a node."""
         return [

@@ -234,8 +234,9 @@ class IncidentLifecycle:
     ) -> list[Decision]:
         """Change an outage's diagnosis to a confirmed one that is worse, or follows the present."""
         is_worse = RESPONSES.index(vote.response) > RESPONSES.index(outage.asked)
-        # A quarantine keeps its reason while the node boots, and its agent is not up yet.
-        is_reason = self.store.known.recovery.quarantined.get(str(vote.subject.node)) == outage.id
+        # A removal keeps its reason while the node boots, and its agent is not up yet.
+        ordered, node = self.store.known.recovery, str(vote.subject.node)
+        is_reason = outage.id in (ordered.quarantined.get(node), ordered.drained.get(node))
         follows = outage.id in self._retracted and (vote.fault == "node.reboot" or not is_reason)
         if tally.outcome is not VoteOutcome.CONFIRMED or not (is_worse or follows):
             return []
@@ -308,7 +309,8 @@ class IncidentLifecycle:
         Witnesses retract what they suspected; those that were restarted in the meantime have no
         record of it.
         """
-        if self.store.restart_ordered(incident) or incident.response == "drain":
+        is_ticket = incident.response == "drain" and incident.fault != "nic.down"
+        if self.store.restart_ordered(incident) or is_ticket:
             return None
         ends = FAULTS[incident.fault].ends
         is_host_outage = (

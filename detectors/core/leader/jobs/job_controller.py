@@ -52,7 +52,7 @@ from outrider.incidents import (
     is_bystander,
     still_faulty,
 )
-from outrider.incidents.order_failures import JOB_COMPLETED, OrderFailure, fails_as
+from outrider.incidents.order_failures import HAS_SUCCESSOR, JOB_COMPLETED, OrderFailure, fails_as
 from outrider.model.job_keys import name_of
 from outrider.model.node_conditions import Removal
 from outrider.model.refusals import ActionRefusal, RefusalKind
@@ -330,6 +330,7 @@ class JobController:
             decisions = self.suspects.note_failure(incident, state, now)
         if is_exit(incident):  # also if only the job's launchers restart it
             self.progress.count_failure(state, now)
+            self.suspects.note_exit(incident, now)
         is_stop = incident.fault in STOP_FAULTS or is_exit(incident)
         # An incident that waits for an approval needs a page of its own.
         if is_stop and mode_of(self._policy, incident.fault, [state]) == "act":
@@ -498,7 +499,7 @@ class JobController:
         outage = self.outages.of(state)
         has_crashed = outage is not None and outage.kind in ("failed", "dead")
         is_purged = (scheduled and scheduled.has_failed) or (code == "no_such_job" and has_crashed)
-        if is_over and is_purged and self.outages.is_down(state):
+        if is_over and is_purged and code != HAS_SUCCESSOR and self.outages.is_down(state):
             is_over, code, error = False, "job_failed", "its scheduler has forgotten it"
         if (restart := record.restart) is not None and restart.decision_id == result.decision_id:
             restart.outcome = "failed" if code == "job_failed" else result.outcome

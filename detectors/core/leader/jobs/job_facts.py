@@ -1,11 +1,17 @@
 """Collect all that is known of a job's present attempt, for `job_states` to judge."""
 
 from math import inf
+from typing import Final
 
 from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.phase_limits import job_limit, phase_limit
 from detectors.core.leader.council_state import NewestRestart
-from detectors.core.leader.incidents.causality import is_about_job, is_commanded, is_program_error
+from detectors.core.leader.incidents.causality import (
+    is_about_job,
+    is_commanded,
+    is_program_error,
+    silent_nodes,
+)
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.attempt_progress import AttemptProgress
 from detectors.core.leader.jobs.job_states import (
@@ -28,6 +34,10 @@ from outrider.catalogue import FAULTS
 from outrider.incidents import Incident, JobStop, Lifecycle, State
 from outrider.model.node_conditions import Removal
 from outrider.model.refusals import OBSERVED, ActionRefusal
+
+#: A job on several nodes is large with so many GPUs, or with this share of the fleet's nodes.
+LARGE_GPUS: Final = 64
+LARGE_SHARE: Final = 0.1
 
 
 class FactFinder:
@@ -68,6 +78,7 @@ class FactFinder:
         causes = self._outages.causes_of_attempt(state)
         is_given_up = self._outages.is_given_up(state)
         waits_for_storage = incident is None or not is_commanded(incident)
+        restarting = list(filter(calls_for_restart, self._store.open_on_job(state.key)))
         starts = self._known.start_seconds  # by name in a migrated state
         return JobFacts(
             job=self._command_name(state),
@@ -112,7 +123,22 @@ class FactFinder:
             node_approval=self._node_approval(state) if restart and restart.refusal else "",
             approval_t=ordered.safety.approvals.get(restart.incident) if restart else None,
             is_attached=record.is_attached,
-            stays_ended=self._needs.stays_ended(state),
+            silent_node=next(
+                (
+                    min(silent_nodes(found) & state.node_ranks.keys())
+                    for found in restarting
+                    if self._nodes.may_still_run(state, found)
+                ),
+                "",
+            ),
+            is_left_to_scheduler=any(
+                self._needs.is_left_to_scheduler(found, state) for found in restarting
+            ),
+            is_small=len(state.node_ranks) == 1
+            or (
+                state.size < LARGE_GPUS
+                and len(state.node_ranks) < LARGE_SHARE * len(self._store.cluster.nodes)
+            ),
             has_launchers=state.job.launcher,
             has_pods=bool(state.owner.namespace),
             is_stopped_by_outrider=state.job.launcher

@@ -26,6 +26,7 @@ from outrider.incidents import (
     RestartTarget,
     Resume,
     SnapshotTarget,
+    is_bystander,
     still_faulty,
 )
 from outrider.model.refusals import ActionRefusal, RefusalKind
@@ -84,7 +85,10 @@ class JobOrders:
         taken: dict[str, str] = {}
         for state in self.affected_jobs(incident):
             restart = self._restart(incident, state, taken, now)
-            orders += [self._snapshot(incident, state, restart, now) if is_saved else None, restart]
+            can_save = is_saved and (
+                incident.reason_code == "save" or not self._store.is_plain(state)
+            )
+            orders += [self._snapshot(incident, state, restart, now) if can_save else None, restart]
         return list(filter(None, orders))
 
     def _restart(
@@ -98,6 +102,9 @@ class JobOrders:
             target = _restart_target(state, RestartPlan((), "newest"))
             return WantedOrder(request, target, incident.explanation) if is_hit else None
         if not needs.asks(incident, state, now):
+            is_beside = is_bystander(incident, state.key) and not state.is_inactive
+            if is_beside and needs.is_left_to_scheduler(incident, state):
+                self._store.add_job(incident, state.key, state.attempt)  # it has failed there
             return None
         if (
             not needs.is_new(incident, request, now)
@@ -124,13 +131,23 @@ class JobOrders:
         }
         # An order that amends another must not end the ranks while they save for that one.
         saving = self._gate.answer(incident.id, "snapshot", state.key, state.attempt)
-        waits = saving is not None and saving.is_under_way and not needs.is_plain(state)
         may_be_over = is_commanded(incident) or needs.is_wanted_back(state)
+        has_lost_host = any(
+            FAULTS[cause.fault].loses_host or cause.fault == "domain.lost"
+            for cause in (incident, *self._store.open_on_job(state.key))
+            if is_commanded(incident) or not self._nodes.may_still_run(state, cause)
+            if cause.state in CONFIRMED
+        )
+        target = msgspec.structs.replace(
+            _restart_target(state, plan),
+            only_if_running=not may_be_over or msgspec.UNSET,
+            end_first=(self._store.is_plain(state) and not has_lost_host) or msgspec.UNSET,
+        )
         return WantedOrder(
             needs.request(incident, state, plan),
-            _restart_target(state, plan, only_if_running=not may_be_over),
+            target,
             incident.explanation,
-            after=(saving.decision_id,) if saving and waits else (),
+            after=(saving.decision_id,) if saving and saving.is_under_way else (),
         )
 
     def _note_crash_loop(
@@ -237,7 +254,9 @@ class JobOrders:
         restart.shrinks = bool(target.placement and target.placement.shrinks)
         restart.in_allocation = bool(target.placement and target.placement.in_allocation)
         restart.can_stay = bool(target.placement and target.placement.can_stay)
-        restart.repeats = before.repeats + 1 if before and is_repeated else 0
+        if before and is_repeated:
+            restart.repeats = before.repeats + 1
+            restart.error = before.error
         self._known.incidents[action.incident].restarted[state.key] = state.attempt
         spares = self._nodes.spares
         for move in target.replace:
@@ -258,9 +277,7 @@ def _calls_for_snapshot(incident: Incident) -> bool:
     return is_at_risk or incident.reason_code == "save"
 
 
-def _restart_target(
-    state: JobState, plan: RestartPlan, *, only_if_running: bool = False
-) -> RestartTarget:
+def _restart_target(state: JobState, plan: RestartPlan) -> RestartTarget:
     return RestartTarget(
         job=state.name,
         attempt=state.attempt,
@@ -272,5 +289,4 @@ def _restart_target(
         replay=plan.rerun or msgspec.UNSET,
         placement=plan.placement or msgspec.UNSET,
         checked=plan.checked or msgspec.UNSET,
-        only_if_running=only_if_running or msgspec.UNSET,
     )

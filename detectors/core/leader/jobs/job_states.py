@@ -127,7 +127,9 @@ class JobFacts:
         node_approval: the incident whose approval takes a broken node of it out, and restarts it.
         approval_t: when the approval that its restart waits for expires; None: never.
         is_attached: it uses the SDK or `outrider run`.
-        stays_ended: its scheduler has ended it, and nobody has asked for it back.
+        silent_node: one of its nodes that counts as lost, and on which it may still run.
+        is_left_to_scheduler: a fault calls for restarts, and one could harm this job.
+        is_small: its wait for nodes wakes nobody.
         is_stopped_by_outrider: it runs on a node that is quarantined, or has launchers: then
             Outrider's own actions end its ranks.
     """
@@ -166,7 +168,9 @@ class JobFacts:
     node_approval: str = ""
     approval_t: float | None = None
     is_attached: bool = False
-    stays_ended: bool = False
+    silent_node: str = ""
+    is_left_to_scheduler: bool = False
+    is_small: bool = False
     has_launchers: bool = False
     has_pods: bool = False
     is_stopped_by_outrider: bool = False
@@ -414,11 +418,18 @@ def _program_has_failed(facts: JobFacts) -> JobAssessment | None:
     return _left_to_owner(facts) if has_ended or facts.is_left_to_owner else None
 
 
-def _stays_ended(facts: JobFacts) -> JobAssessment | None:
-    is_final = facts.stays_ended and facts.is_down and facts.wanted is None
-    if not is_final or facts.scheduler_state != "failed":
+def _left_to_scheduler(facts: JobFacts) -> JobAssessment | None:
+    if not facts.is_left_to_scheduler or facts.wanted is not None:
         return None
-    return _FAILED_ON_BROKEN_NODE if facts.fault or facts.restart_fault else _PROGRAM_FAILED
+    if facts.is_down and facts.scheduler_state == "failed":
+        return _FAILED_ON_BROKEN_NODE if facts.fault or facts.restart_fault else _PROGRAM_FAILED
+    if facts.order is not None or facts.has_ended_in_scheduler:
+        return None
+    if facts.silent_node and facts.scheduler_state in ("", "running", "ending"):
+        why = f"{facts.silent_node} is silent and may still run it, so its scheduler decides"
+        advice = f"once the node is known to be down, {facts.advice}"
+        return JobAssessment(Lifecycle.RUNNING, UNSEEN, why, advice, turn=Turn.SCHEDULER)
+    return _left_to_owner(facts) if facts.is_down and not facts.silent_node else None
 
 
 def _only_owner_can_restart(facts: JobFacts) -> JobAssessment | None:
@@ -498,7 +509,8 @@ def _restart_under_way(facts: JobFacts) -> JobAssessment | None:
         return None
     turn = Turn.LAUNCHERS if facts.order and facts.order.in_allocation else Turn.SCHEDULER
     if facts.order is not None and facts.order.repeats:  # operators were paged for the first
-        why = "Its restart has had no effect, and is ordered again"
+        error = f" ({facts.order.error})" if facts.order.error else ""
+        why = f"Its restart has had no effect{error}, and is ordered again"
         return JobAssessment(
             Lifecycle.RECOVERING, "no_effect", why, until=facts.effect_due_t, turn=turn
         )
@@ -817,7 +829,7 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _is_asked_for,
     _program_has_failed,
     _only_owner_can_restart,
-    _stays_ended,
+    _left_to_scheduler,
     _observed_only,
     _scheduler_is_unreachable,
     _restart_under_way,
@@ -884,6 +896,9 @@ def _needs_person(facts: JobFacts, found: JobAssessment, is_overdue: bool) -> bo
         or found.state is Lifecycle.FINISHED
     ):
         return False
+    is_queued = found.state is Lifecycle.QUEUED and not is_overdue
+    if facts.is_small and (is_queued or not facts.is_attached):
+        return False  # on a shared cluster, that is its owner's matter
     rule = facts.policy.faults.get(OUTAGE_FAULT)
     if rule is not None and rule.response in ("ignore", "watch"):
         return False  # the site wants no pages for outages

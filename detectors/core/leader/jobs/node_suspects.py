@@ -5,6 +5,7 @@ ranks between nodes, whether the site or the job's launchers decided it.
 """
 
 from collections.abc import Collection
+from math import inf
 from typing import Final
 
 from detectors.core.cluster.job_state import JobState
@@ -24,6 +25,13 @@ from outrider.signals import Subject
 NAMED: Final = "node.repeated_failures"
 #: A rank that fails sooner after its start has not been waiting for a peer, seconds.
 PEER_WAIT_SECONDS: Final = 10.0
+#: A node is drained if the jobs of so many users fail there in a row, within so many seconds.
+FAILING_USERS: Final = 3
+FAILING_SECONDS: Final = 900.0
+#: At most this share of the fleet, or one node: a cause that is common to all drains no more.
+FAILING_NODES_SHARE: Final = 0.01
+#: A job that has run for so long shows that jobs can start on its nodes, seconds.
+STARTED_SECONDS: Final = 60.0
 
 
 class NodeSuspects:
@@ -90,6 +98,33 @@ class NodeSuspects:
         elif is_slow and node in record.suspects(now):
             return self._leave_slow_node(state, incident.fault, now)
         return []
+
+    def note_exit(self, incident: Incident, now: float) -> None:
+        """Drain a node on which the jobs of several users were the first to fail, and none ran."""
+        store, node = self._store, str(incident.subject.node)
+        cluster = store.cluster
+        jobs = [cluster.jobs[key] for key in cluster.node_jobs.get(node, ())]
+        users = {state.key: state.owner.namespace or state.user for state in jobs}
+        if len(set(users.values())) < FAILING_USERS or self._nodes.unfit([node], now):
+            return
+        failed = {
+            found.subject.job
+            for found in store.incidents.values()
+            if found.subject.node == node and is_exit(found) and found.confirmed_t is not None
+            if found.merged_into is None and now <= found.opened_t + FAILING_SECONDS
+            if found.opened_t > self._known.recovery.released_t.get(node, -inf)
+        }
+        in_a_row = set()
+        for state in sorted(jobs, key=lambda state: -state.attempt_start_t):
+            if state.key in failed:
+                in_a_row.add(users[state.key])
+            elif state.has_no_ranks or now >= state.attempt_start_t + STARTED_SECONDS:
+                break
+        drained = sum(row.reason == NAMED for row in self._known.nodes.values())
+        has_room = drained < max(1, FAILING_NODES_SHARE * len(cluster.nodes))
+        if len(in_a_row) >= FAILING_USERS and has_room:
+            reason = f"the jobs of {len(in_a_row)} users have failed on {node} in a row"
+            store.open_confirmed(NAMED, Subject(node=node), "drain", reason, now)
 
     def note_placed(self, job: str, nodes: Collection[str]) -> None:
         """Note the nodes that a scheduler has started a job on; they may never all report."""

@@ -61,7 +61,7 @@ class RestartNeeds:
             # Its exit may have been taken for its own error, because the fault was reported later.
             or (state.is_inactive and not (has_hit and self._outages.is_down(state)))
             or self.may_stay(incident, state)
-            or (self.stays_ended(state) and not is_commanded(incident))
+            or self.is_left_to_scheduler(incident, state)
             or self._may_have_left(state, incident, now)
             or self._has_outlasted_storage(state, incident, now)
         ):
@@ -85,22 +85,30 @@ class RestartNeeds:
         outage = self._outages.of(state)
         return is_bystander(incident, state.key) and (outage is None or outage.kind == "hang")
 
-    def is_plain(self, state: JobState) -> bool:
-        """Return whether a job has been plain in all its attempts."""
-        return state.is_plain and not self._store.known.job(state.key).is_attached
-
     def is_wanted_back(self, state: JobState) -> bool:
         """Return whether a job's owner or the site's policy has asked for it to be restarted."""
         return (
-            not self.is_plain(state)
+            not self._store.is_plain(state)
             or state.name in self._policy.jobs
             or self._policy.selected_mode(state.name, state.user, state.owner) is not None
         )
 
-    def stays_ended(self, state: JobState) -> bool:
-        """Return whether its scheduler has ended a job for which a successor may have started."""
+    def is_left_to_scheduler(self, incident: Incident, state: JobState) -> bool:
+        """Return whether a restart for an incident could leave a job worse off than none.
+
+        It may still run on a silent node; or its scheduler has ended it, and a successor may have
+        started; or its rank may have failed for another reason, and its script may go on.
+        """
+        if self._nodes.may_still_run(state, incident):
+            return True
+        if is_commanded(incident) or self.is_wanted_back(state):
+            return False
         scheduled = self._nodes.schedulers.job(state)
-        return scheduled is not None and scheduled.has_ended and not self.is_wanted_back(state)
+        if scheduled is not None and scheduled.has_ended:
+            return True
+        given = scheduled.gpus.get(str(incident.subject.node), ()) if scheduled else ()
+        is_beside = state.key in (incident.details.bystanders or ())
+        return is_beside and incident.subject.gpu not in given
 
     def asking_incident(self, state: JobState, now: float) -> Incident | None:
         """Return an incident that `asks`, if possible that of the last decision."""

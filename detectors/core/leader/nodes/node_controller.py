@@ -12,7 +12,7 @@ from msgspec import UNSET
 
 from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.council_state import Answer, JobRecord, OrderedAction, WantedRelease
-from detectors.core.leader.incidents.causality import is_commanded, is_program_error
+from detectors.core.leader.incidents.causality import is_commanded, is_program_error, silent_nodes
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.nodes.node_states import NodeStateKeeper, broken_nodes
 from detectors.core.leader.nodes.node_table import NodeTable
@@ -55,6 +55,9 @@ REPEAT_SECONDS: Final = 120.0
 #: Failures that show that no scheduler has the node.
 _NOTHING_TO_TELL: Final = frozenset({"no_target", "no_such_node", "not_supported"})
 _REMOVALS: Final = ("quarantine", "drain")
+#: Faults whose signs can go, and for how long they must have been gone, seconds.
+_PASSING_FAULTS: Final = ("node.lost", "node.hung", "domain.lost", "nic.down")
+STEADY_SECONDS: Final = 30.0
 
 
 class NodeController:
@@ -103,7 +106,9 @@ class NodeController:
         jobs = cluster.jobs_on(node)
         # A quarantine stops the node's ranks. Jobs that came after the incident may finish.
         is_unusable = incident.response == "restart" and (incident.state in CONFIRMED or not jobs)
-        stops_ranks = is_unusable and not self._has_bystanders(node, incident)
+        # Silence may pass. Unless a job leaves the node for it, a drain is enough, which can end.
+        may_pass = node in silent_nodes(incident) and not jobs and not incident.jobs
+        stops_ranks = is_unusable and not (may_pass or self._has_bystanders(node, incident))
         action: ActionName = "quarantine" if stops_ranks or node in ordered.quarantined else "drain"
         removed_by = (ordered.quarantined if action == "quarantine" else ordered.drained).get(node)
         answer = self._gate.answer(incident.id, action, node)
@@ -148,13 +153,16 @@ class NodeController:
         return WantedOrder(request, target, reason, times_removed=times)
 
     def _has_bystanders(self, node: str, incident: Incident) -> bool:
-        """Return whether a job may still work beside a broken GPU, with or without ranks."""
+        """Return whether a job may still work on a broken node, with or without ranks."""
         cluster, records = self._store.cluster, self._known.jobs
+        if any(self.table.may_still_run(job, incident) for job in cluster.jobs_on(node)):
+            return True
         active = {job.key for job in cluster.jobs_on(node)}
         for key in cluster.node_jobs.get(node, ()):
             if is_bystander(incident, key) and (key in active or _goes_on(records.get(key))):
                 return True
-        if incident.culprit != "gpu" or node in self._ordered.quarantined:
+        is_down = FAULTS[incident.fault].loses_host and node not in silent_nodes(incident)
+        if is_down or node in self._ordered.quarantined:
             return False
         return any(_goes_on(records.get(key)) for key in cluster.listed_on.get(node, ()))
 
@@ -218,6 +226,10 @@ class NodeController:
                 after = tuple(self._removals_of(node))[-AFTER_MAX:]
                 yield WantedOrder(request, NodeTarget(node=node), release.reason, after)
 
+    def _answers(self, incident: str, node: str) -> list[Answer]:
+        """Return what came of the requests to remove a node."""
+        return list(filter(None, (self._gate.answer(incident, kind, node) for kind in _REMOVALS)))
+
     def _removals_of(self, node: str) -> dict[str, OrderedAction]:
         actions = self._ordered.actions.items()
         return {
@@ -276,12 +288,20 @@ class NodeController:
         if node not in self._ordered.safety.unfit_spares:
             self._ordered.safety.unfit_spares.append(node)
 
-    def cancel_repairs(self, incident: str) -> None:
-        """Forget the repairs of an incident that was a false alarm."""
+    def note_false_alarm(self, incident: str, who: str, now: float) -> list[Decision]:
+        """Forget an incident's repairs, and withdraw its removals that have reached nobody."""
         repairs = self._known.repairs.items()
         self._known.repairs = {
             node: repair for node, repair in repairs if repair.incident != incident
         }
+        nodes = [
+            node
+            for node, name in (self._ordered.drained | self._ordered.quarantined).items()
+            if name == incident and self._known.node_faults.get(node) == [name]
+            if all(answer.outcome != "done" for answer in self._answers(name, node))
+            if name not in self._ordered.claimed.values()  # or else a job has left it
+        ]
+        return [change for node in nodes for change in self.release(node, who, "false alarm", now)]
 
     # --- releases ---
 
@@ -348,12 +368,42 @@ class NodeController:
                 decisions += self.release(node, "the scheduler", "it is in service there", now)
         return decisions
 
+    def reopen(self, now: float) -> list[Decision]:
+        """Release the drained nodes whose signs have gone. A repeat offender waits for a person."""
+        ordered, limiter = self._ordered, self._gate.limiter
+        nodes = [
+            node
+            for node in sorted(ordered.drained.keys() - ordered.quarantined.keys())
+            if (faults := self._store.faults_of(node))
+            and all(self._has_passed(fault, node, now) for fault in faults)
+            and not (limiter.guard.paused or limiter.maintained((), [node]))
+            and not limiter.is_repeat_offender(node, now)
+            and self._lifecycle.quorum.majority_receives_heartbeats([node], now)
+        ]
+        why = "the sign for which it was drained has gone"
+        return [change for node in nodes for change in self.release(node, "Outrider", why, now)]
+
+    def _has_passed(self, fault: Incident, node: str, now: float) -> bool:
+        others = (other for other in self._store.open_on_node(node) if other is not fault)
+        if any(other.state is State.SUSPECTED or other.response != "watch" for other in others):
+            return False
+        if fault.fault == "node.repeated_failures":  # only jobs could show that it has gone
+            return now >= fault.opened_t + HOUR
+        votes = self._lifecycle.vote_table
+        return (
+            fault.fault in _PASSING_FAULTS
+            and fault.state not in OPEN
+            and now >= fault.changed_t + STEADY_SECONDS
+            and not any(votes.is_suspected(key, now) for key in fault.keys)
+            and not self._store.restart_ordered(fault)
+        )
+
     def release_deleted(self, now: float) -> list[Decision]:
         """Release the nodes that have left the fleet, and that their scheduler does not have."""
         decisions: list[Decision] = []
-        for node, incident in list(self._ordered.quarantined.items()):
-            answer = self._gate.answer(incident, "quarantine", node)
-            if answer and answer.error_code == "no_such_node" and not self.table.has(node):
+        for node, incident in (self._ordered.drained | self._ordered.quarantined).items():
+            errors = {answer.error_code for answer in self._answers(incident, node)}
+            if "no_such_node" in errors and not self.table.has(node):
                 decisions += self.release(node, "the scheduler", "it was deleted there", now)
         return decisions
 
@@ -369,11 +419,10 @@ class NodeController:
             return []
         decisions: list[Decision] = []
         for node, row in self.table.among(state.node_ranks.keys()).items():
-            asked = (self._gate.answer(row.incident, action, node) for action in _REMOVALS)
-            answers = list(filter(None, asked))
+            answers = self._answers(row.incident, node)
             ordered_t = [action.t for action in self._removals_of(node).values()]
             removed_t = max(ordered_t + [answer.t for answer in answers], default=now)
-            is_owed = any(
+            is_owed = bool(answers) and all(
                 answer.is_under_way or _is_due_again(answer, float("inf")) for answer in answers
             )
             if row.is_removed and not is_owed and now - removed_t >= RETURNED_SECONDS:

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Set
 
 from detectors.core.cluster.job_state import JobState
+from detectors.core.leader.incidents.causality import silent_nodes
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.nodes.spares import Spares
 from detectors.core.leader.orders.action_limits import ActionLimiter
@@ -42,6 +43,19 @@ class NodeTable:
     def out_of_service(self, nodes: Set[str]) -> set[str]:
         """Return the broken nodes whose removal was ordered: no rank may start there."""
         return {node for node, row in self.among(nodes).items() if row.is_removed}
+
+    def may_still_run(self, state: JobState, incident: Incident) -> bool:
+        """Return whether nothing but an incident's silence says that a job has stopped.
+
+        A plain job has no fence, so a second copy would write its files beside the first. One whose
+        nodes are all silent may well train, and its scheduler has a time-out of its own.
+        """
+        silent = silent_nodes(incident)
+        scheduled = self.schedulers.job(state)
+        if silent.isdisjoint(state.node_ranks) or (scheduled and scheduled.has_ended):
+            return False
+        is_unseen = silent.issuperset(state.node_ranks) and not state.job.spares
+        return self._store.is_plain(state) or (is_unseen and self.schedulers.has_scheduler)
 
     def unfit(self, spares: Iterable[str], now: float) -> set[str]:
         """Return those of the nodes that take no new job."""

@@ -4,7 +4,8 @@ No action is made anywhere else. A controller may ask for the same at every turn
 recorded when its kind changes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import msgspec
@@ -14,19 +15,27 @@ from detectors.core.leader.council_state import Answer, CouncilState, OrderedAct
 from detectors.core.leader.orders.action_limits import ActionLimiter
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from outrider.config.policy import Policy
-from outrider.incidents import Action, ActionResult, ActionTarget, RestartTarget, short_hash
+from outrider.incidents import (
+    Action,
+    ActionResult,
+    ActionTarget,
+    NodeTarget,
+    RestartTarget,
+    short_hash,
+)
 from outrider.model.refusals import ActionRefusal, RefusalKind
 
 #: How far a job's fence may be ahead: by restarts that its launchers made, or because the ledger
 #: was lost and the leader's clock, whose milliseconds give the first fence, is hours behind.
 FENCE_LEAD_MAX: Final = 10_000_000
-#: The order of one incident's actions: ranks save before their node stops them.
+#: The order of one incident's actions. A drain waits for nothing, and ranks save before their node
+#: stops them.
 _SEQUENCE: Final = (
     "page",
+    "drain",
     "snapshot",
     "agent_restart",
     "quarantine",
-    "drain",
     "restart",
     "repair",
     "release",
@@ -73,13 +82,13 @@ class OrderGate:
         """Order or refuse what is wanted for one incident; the limits count it together."""
         actions: list[Action] = []
         removed: set[str] = set()
+        wanted = [*self._early_drains(wanted, now), *wanted]
         for order in sorted(wanted, key=lambda order: _SEQUENCE.index(order.request.action)):
             request = order.request
             refusal = self.limiter.refusal(request, now)
             if self.is_refused_as_before(request, refusal):
                 continue
-            earlier = [action for action in actions if self._is_waited_for(action)]
-            actions.append(self._action(order, refusal, earlier, now))
+            actions.append(self._action(order, refusal, actions, now))
             self._record(request, actions[-1])
             if refusal is None and request.takes_nodes and request.action != "restart":
                 removed.add(request.about)
@@ -87,10 +96,16 @@ class OrderGate:
             self.limiter.count_removal(removed, now)
         return actions
 
-    def _is_waited_for(self, action: Action) -> bool:
-        """Let nothing wait for the snapshot of a plain job, which never reports one."""
-        job = self._known.jobs.get(action.job_key or "")
-        return action.action != "snapshot" or job is None or job.is_attached
+    def _early_drains(self, wanted: Sequence[WantedOrder], now: float) -> Iterator[WantedOrder]:
+        """Yield a drain for each node in service whose quarantine has to wait for a snapshot."""
+        allowed = [order for order in wanted if self.limiter.refusal(order.request, now) is None]
+        if any(order.request.action == "snapshot" for order in allowed):
+            for order in allowed:
+                request = order.request
+                is_out = request.about in self._ordered.drained.keys() | self._ordered.quarantined
+                if request.action == "quarantine" and not is_out:
+                    drain = replace(request, action="drain")
+                    yield replace(order, request=drain, target=NodeTarget(node=request.about))
 
     def _action(
         self, order: WantedOrder, refusal: ActionRefusal | None, earlier: list[Action], now: float
@@ -177,9 +192,11 @@ class OrderGate:
 def _predecessors(order: WantedOrder, earlier: list[Action]) -> list[str]:
     """Return the decision ids of the actions that one must wait for.
 
-    One job's restart does not wait for another's, whose pods may never end. Nor does a move within
-    its allocation wait for a quarantine: it needs no scheduler, which may be down.
+    One job's restart does not wait for another's, whose pods may never end. Nor does a snapshot or
+    a move within an allocation wait for a node's removal: the scheduler may be down.
     """
+    if order.request.action in ("drain", "snapshot"):
+        return []
     passed = {"page", "restart"}
     target = order.target
     if (
@@ -188,7 +205,7 @@ def _predecessors(order: WantedOrder, earlier: list[Action]) -> list[str]:
         and target.placement
         and target.placement.in_allocation
     ):
-        passed.add("quarantine")
+        passed |= {"drain", "quarantine"}
     return [
         action.decision_id
         for action in earlier

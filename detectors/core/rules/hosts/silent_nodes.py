@@ -456,8 +456,8 @@ class SilenceRule(Rule):
         self.cases: dict[str, SilenceCase] = {}
         #: node -> transport errors of its peers: (when, node of the peer, text).
         self.peer_errors: dict[str, list[tuple[float, str, str]]] = {}
-        #: node -> hardware report that it is lost, not only frozen: (when, text).
-        self.hardware: dict[str, tuple[float, str]] = {}
+        #: node -> hardware report that it is lost, not only frozen: (when, kind, text).
+        self.hardware: dict[str, tuple[float, str, str]] = {}
         #: node -> when its agent announced its stop.
         self._stopped_t: dict[str, float] = {}
         #: Silent nodes that are not judged until their maintenance ends.
@@ -567,9 +567,9 @@ class SilenceRule(Rule):
     def _power(self, signal: Signal, payload: PowerPayload, now: float) -> None:
         """Handle the answer of a source outside a silent node. Only "off" proves anything."""
         if signal.value == "off" and signal.node in self.cases:
-            self.node_failed(
-                signal.node, f"its power is off ({signal.source or 'reported from outside'})", now
-            )
+            text = f"its power is off ({signal.source or 'reported from outside'})"
+            self.hardware[signal.node] = (now, "power", text)
+            self.judge(self.cases[signal.node], now)
 
     def _peer_error(self, signal: Signal, payload: CollectiveErrorPayload, now: float) -> None:
         """Add a transport error that a rank had with another node."""
@@ -586,7 +586,7 @@ class SilenceRule(Rule):
 
     def node_failed(self, node: str, text: str, now: float) -> None:
         """Add a report that the node is lost: a panic, a fatal code, or all ports down."""
-        self.hardware[node] = (now, text)
+        self.hardware[node] = (now, "kernel", text)
         if (case := self.cases.get(node)) is not None:
             self.judge(case, now)
 
@@ -837,7 +837,7 @@ class SilenceRule(Rule):
         report = self.hardware.get(case.node)
         if report is None or report[0] < case.base - PEER_ERROR_LEAD_SECONDS * 10:
             return None
-        return case_evidence(case, now, "kernel", "confirm", report[1])
+        return case_evidence(case, now, report[1], "confirm", report[2])
 
     def newest_complaint(self, node: str) -> float:
         """Return when another node last lost its transport to this one, or NEVER."""

@@ -2,10 +2,11 @@
 
 A port that went down and recovered is only counted and displayed. Ports that are down together are
 first checked for a common cause; only those without one count as individual port faults. A port
-fault alone restarts no job while the job keeps making steps.
+that stays down drains its node, but restarts no job that keeps making steps.
 """
 
 from collections.abc import Mapping, Sequence
+from math import inf
 from typing import Final
 
 from detectors.core.cluster.job_state import JobState
@@ -379,9 +380,7 @@ class PortLinkRule(Rule):
         pieces = [piece for port in ports for piece in port.evidence[:2]]
         layers = {piece.layer for port in ports for piece in port.evidence}
         text = f"{len(ports)} network ports of {node} have been down for {down_seconds:.0f} s"
-        response = (
-            "restart" if len(layers) > 1 else self.thresholds.response_for_single_layer("restart")
-        )
+        response = "restart" if len(layers) > 1 else self._response_without_job(ports, now)
         for port in ports:
             if port.suspected == "nic.down":
                 self.suspicions.retract_subject("nic.down", port.identity(), now, text)
@@ -394,8 +393,22 @@ class PortLinkRule(Rule):
             reason=text,
             reason_code=f"node_ports_{response}",
             response=response,
+            decisive=response == "drain" or None,
             culprit="node",
         )
+
+    def _response_without_job(self, ports: list[Port], now: float) -> str:
+        """Return the response to ports that are down, and whose loss no job has shown."""
+        if not self.thresholds.needs_second_layer:
+            return "restart"
+        nics = self.cluster.node[ports[0].node].nics
+        # One that was never up, and that the fleet does not list, may have no cable.
+        times = [port.down_since or now for port in ports if port.was_up or port.nic in nics]
+        drain_t = min(times, default=inf) + self.thresholds.down_port_page_seconds
+        if now >= drain_t:
+            return "drain"
+        self._check_at(drain_t)
+        return "page"
 
     def _suspect_single_port(self, port: Port, now: float) -> None:
         """Suspect one port that is down; it moves its job only with a second layer of evidence."""
@@ -417,11 +430,7 @@ class PortLinkRule(Rule):
             text = (
                 f"{port.nic} of {port.node} carries no traffic: its firmware or health check failed"
             )
-            response = (
-                "restart"
-                if len(layers) > 1
-                else self.thresholds.response_for_single_layer("restart")
-            )
+            response = "restart" if len(layers) > 1 else self._response_without_job([port], now)
             self.table.suspect(
                 port, "nic.down", now, text, "broken", response=response, repair="reboot_node"
             )
@@ -429,7 +438,8 @@ class PortLinkRule(Rule):
             response = "restart" if port.was_up else "drain"
             self.table.suspect(port, "nic.down", now, text, "down_and_job", response=response)
         elif now >= page_at:
-            self.table.suspect(port, "nic.down", now, text, "down", response="page")
+            response = "page" if port.hearsay else self._response_without_job([port], now)
+            self.table.suspect(port, "nic.down", now, text, "down", response=response)
         else:
             self.table.suspect(port, "nic.down", now, text, "down_young", response="watch")
             self._check_at(page_at)

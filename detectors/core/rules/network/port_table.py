@@ -221,7 +221,7 @@ class PortTable:
         lasts: float | None = None,
         repair: str | None = None,
     ) -> None:
-        """Suspect a fault of the port, with all evidence that was noted."""
+        """Suspect a fault of the port, with all evidence noted. A drain needs no second layer."""
         if fault == "nic.down":
             port.suspected = fault
         self.suspicions.suspect(
@@ -233,6 +233,7 @@ class PortTable:
             reason=text,
             reason_code=code,
             response=response,
+            decisive=response == "drain" or None,
             repair=repair,
             lasts=lasts,
             details=VoteDetails(leaf=self.cluster.node[port.node].nics.get(port.nic)),

@@ -1,0 +1,41 @@
+"""What a requeue could cost a job's owner: a run beside its successor, or its log. No I/O."""
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from alerts.schedulers.slurm_api import QueuedJob, SlurmJob
+
+#: A script may submit itself again so long before the fault that it met is confirmed, seconds.
+RESUBMIT_SECONDS: Final = 10.0
+
+
+def find_successor(job: SlurmJob, others: Iterable[QueuedJob], decided_wall: float) -> int | None:
+    """Return the id of a job of the same user that continues one since its fault.
+
+    Slurm forgets a dependency or a singleton once it is satisfied, and keeps only the time of that.
+    One that still waits is no concern: it also waits for a job that is requeued.
+    """
+    fault_wall = min(decided_wall, job.failed_wall or decided_wall) - RESUBMIT_SECONDS
+    for other in others:
+        is_sibling = job.array_task.partition("_")[0] == str(other.array_id)
+        if other.job_id == job.job_id or is_sibling or other.restarts or not other.eligible_wall:
+            continue
+        was_released = other.submit_wall < job.failed_wall <= other.eligible_wall
+        is_alike = (other.name, other.folder) == (job.name, job.folder)
+        if was_released or (is_alike and other.submit_wall > max(fault_wall, job.start_wall)):
+            return other.job_id
+    return None
+
+
+def next_logs(job: SlurmJob, script: str, attempt: int) -> dict[str, str]:
+    """Return new paths for `StdOut` and `StdErr`: by default, a start empties the old files."""
+    if re.search(r"(?m)^#SBATCH.*--open-mode[= ]append", script):
+        return {}
+    output = job.output or f"{job.folder}/slurm-{job.reference}.out"
+    paths = {"StdOut": output, "StdErr": "" if job.errors == output else job.errors}
+    return {
+        key: re.sub(r"(\.attempt\d+)?$", f".attempt{attempt}", path, count=1)
+        for key, path in paths.items()
+        if path and not path.startswith("/dev/")
+    }

@@ -1,0 +1,176 @@
+"""Signs that close a node and end no job, and nodes that open again when their signs have gone."""
+
+import pytest
+from msgspec.structs import replace
+
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
+from outrider.config.policy import Policy, ScopeRule
+
+
+@pytest.fixture
+def cluster():
+    cluster = Cluster(replace(small_fleet(gpus=4), jobs=()), Policy(mode="act"))
+    cluster.stepping = False
+    cluster.run(8)
+    return cluster
+
+
+def send(cluster, kind, job, value=None, rank=None, node="n1", **data):
+    data |= {"launch": job, "attempt": 1}
+    cluster.signal(kind, job="a", node=node, value=value, rank=rank, source="processes", data=data)
+
+
+def start(cluster, job="7", nodes=("n1",), user=1000):
+    slots = [[node, 0] for node in nodes]
+    send(cluster, "job", job, 1, node=nodes[0], slots=slots, synchronous=False, user=user)
+    cluster.run(1)
+
+
+def report(cluster, state):
+    job = ScheduledJob(state=state, launch="7", attempt=1)
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs={"a": job})]), cluster.now)
+
+
+def orders(cluster):
+    done = (action for action in cluster.actions() if not action.refusal)
+    return [action.action for action in done if action.action != "page"]
+
+
+def cut(cluster, seconds):
+    cluster.answers["n1"] = "none"
+    cluster.silence("n1")
+    cluster.run(seconds)
+
+
+def mend(cluster, seconds=40):
+    cluster.beat_to["n1"] = set(WITNESSES)
+    cluster.run(seconds)
+
+
+def set_port(cluster, state, **data):
+    cluster.signal("link", node="n1", nic="mlx5_0", port=1, data={"state": state, **data})
+
+
+@pytest.mark.parametrize("nodes", [["n1"], ["n1", "n2"]])
+@pytest.mark.parametrize("is_selected", [False, True])
+def test_silence_drains_the_node_of_a_plain_job_until_it_is_over(cluster, nodes, is_selected):
+    if is_selected:
+        cluster.policy = Policy(mode="act", jobs={"a": ScopeRule()})
+        cluster.change_leader()
+    start(cluster, nodes=nodes)
+    cut(cluster, 200)
+    condition = cluster.council.state.jobs["a@7"].condition
+    assert (orders(cluster), condition.turn) == (["drain"], "scheduler")
+    cluster.change_leader()
+    mend(cluster)
+    assert orders(cluster) == ["drain", "release"]
+    assert not cluster.council.open and not cluster.council.state.nodes
+
+
+def test_a_peers_failure_does_not_show_that_the_rank_on_a_silent_node_has_ended(cluster):
+    start(cluster, nodes=["n1", "n2"])
+    cut(cluster, 40)
+    send(cluster, "process_exit", "7", 1, rank=1, node="n2")
+    cluster.run(60)
+    assert orders(cluster) == ["drain"]
+
+
+def test_a_plain_job_is_restarted_when_its_node_is_known_to_be_off(cluster):
+    start(cluster)
+    cut(cluster, 10)
+    cluster.signal("power", node="n1", value="off", source="bmc")
+    cluster.run(5)
+    assert orders(cluster) == ["quarantine", "restart"]
+    assert not cluster.actions()[-1].target.end_first
+
+
+@pytest.mark.parametrize("has_scheduler", [False, True])
+def test_a_job_with_the_sdk_whose_only_node_is_silent_is_left_to_a_scheduler(
+    cluster, has_scheduler
+):
+    start(cluster)
+    send(cluster, "phase", "7", "train", rank=0)
+    if has_scheduler:
+        report(cluster, "running")
+    cut(cluster, 100)
+    assert ("restart" in orders(cluster)) != has_scheduler
+    mend(cluster)
+    assert ("release" in orders(cluster)) == has_scheduler
+
+
+def test_a_node_that_was_silent_because_it_has_rebooted_stays_out(cluster):
+    cut(cluster, 60)
+    for seq in range(90):
+        cluster.signal("heartbeat", node="n1", data={"seq": seq, "boot": "next", "start": 1})
+        cluster.run(1)
+    assert orders(cluster) == ["drain"]
+
+
+@pytest.mark.parametrize("nodes", [["n1"], ["n1", "n2"], ["n2"]])
+def test_a_port_that_stays_down_closes_its_node_until_it_is_up(cluster, nodes):
+    start(cluster, nodes=nodes)
+    set_port(cluster, "down")
+    cluster.run(300)
+    assert orders(cluster) == ["drain"]
+    set_port(cluster, "up")
+    cluster.run(20)
+    assert orders(cluster) == ["drain"]
+    cluster.run(20)
+    assert orders(cluster) == ["drain", "release"]
+
+
+def test_a_port_that_was_never_up_closes_no_node(cluster):
+    set_port(cluster, "down", was_up=False)
+    cluster.run(200)
+    assert (set(cluster.confirmed()), orders(cluster)) == ({"nic.down"}, [])
+
+
+def test_a_port_that_stops_one_plain_job_does_not_end_its_neighbour(cluster):
+    start(cluster, "7", ["n1", "n2"])
+    start(cluster, "8")
+    set_port(cluster, "down")
+    cluster.run(5)
+    send(cluster, "process_exit", "7", 1, rank=0)
+    cluster.run(30)
+    restarts = [action.job_key for action in cluster.actions() if action.action == "restart"]
+    assert (restarts, orders(cluster)) == (["a@7"], ["drain", "restart"])
+
+
+def test_a_node_that_closes_again_and_again_waits_for_a_person(cluster):
+    for _ in range(3):
+        cut(cluster, 50)
+        mend(cluster, 400)
+    assert orders(cluster) == ["drain", "release", "drain", "release", "drain"]
+
+
+@pytest.mark.parametrize(
+    ("users", "codes", "is_closed"),
+    [
+        ([1, 2, 3], [1, 1, 1], True),
+        ([1, 1, 2], [1, 1, 1], False),
+        ([1, 2, 4, 3], [1, 1, 0, 1], False),
+    ],
+)
+def test_failures_of_several_users_in_a_row_close_a_node_for_an_hour(
+    cluster, users, codes, is_closed
+):
+    for job, (user, code) in enumerate(zip(users, codes, strict=True), 7):
+        start(cluster, str(job), user=user)
+        send(cluster, "process_exit", str(job), code, rank=0)
+        cluster.run(60)
+    assert orders(cluster) == ["drain"] * is_closed
+    if is_closed:
+        cluster.council.state.incidents[cluster.council.state.nodes["n1"].incident].opened_t -= 3600
+        cluster.run(5)
+        assert orders(cluster) == ["drain", "release"] and not cluster.council.state.nodes
+
+
+@pytest.mark.parametrize("is_delivered", [False, True])
+def test_a_false_alarm_withdraws_a_removal_that_has_reached_nobody(cluster, is_delivered):
+    cluster.signal("xid", node="n1", gpu=0, value=79)
+    cluster.run(2)
+    if is_delivered:
+        cluster.result(*cluster.actions(), "done")
+    cluster.command("false_alarm", *cluster.council.open)
+    assert ("n1" in cluster.council.state.nodes) == is_delivered
