@@ -6,8 +6,10 @@ It verifies the signature, ignores repeated and outdated messages, and then acts
     python webhook_receiver.py /path/to/webhook.key [COMMAND ..]
 
 Each message is printed. For a restart, COMMAND is run: it must end the job, start it again and
-return, but leave a job alone that your scheduler has cancelled or queued. It gets the variables of
-the next attempt, and the order as JSON on its standard input.
+return. It gets the variables of the next attempt, and the order as JSON on its standard input.
+Only COMMAND knows your jobs, so it must leave one alone that your scheduler has cancelled or
+queued, that has a successor, or that has ended if the order has `only_if_running`. With
+`end_first`, it must fail unless all old ranks have ended.
 
 Store `seen` and `fences` in your database, in the same transaction as the work. Then each message
 takes effect once, however often it is delivered.

@@ -92,6 +92,7 @@ class Receiver:
 class Site:
     def __init__(self, folder: Path, kind: str) -> None:
         self.receiver = Receiver()
+        self.poll_seconds = 2.0
         self._kind = kind
         self._urls = folder / "urls"
         self._urls.write_text("made-up://pager\n")
@@ -116,7 +117,7 @@ class Site:
 
     async def restart(self) -> None:
         await self._stop()
-        settings = AlertsConfig(poll_seconds=2.0)
+        settings = AlertsConfig(poll_seconds=self.poll_seconds)
         sender: Sender = self.receiver
         if self._kind == "notify":
             target = NotifyTarget(name="pager", url_file=str(self._urls))

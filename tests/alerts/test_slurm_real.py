@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from alerts.schedulers.base import Done, SchedulerError
+from alerts.schedulers.base import Done, SchedulerError, SchedulerEvent
 from alerts.schedulers.node_reports import ReportReader, read_slurm
 from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import RestApi, make_api
@@ -696,3 +696,62 @@ async def test_a_suspended_job_is_reported_and_not_requeued(
         assert (await api.job(number)).restarts == 0
     finally:
         _cancel(slurm, number)
+
+
+def state_of(slurm: SlurmCluster, job: int) -> str:
+    return re.search(r"JobState=(\w+)", slurm.scontrol("show", "job", str(job)))[1]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("way", ["afterany", "singleton", "trap"])
+async def test_a_job_is_not_requeued_beside_its_successor(
+    slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path, way: str
+) -> None:
+    submit = [f"--chdir={tmp_path}", "--job-name=link", "--requeue"]
+    trap = f"trap 'sbatch {' '.join(submit)} --wrap=\"sleep 300\"; exit 1' TERM; " * (way == "trap")
+    work = "touch ready; until [ -e fail ]; do sleep 0.1; done; exit 1"
+    job = slurm.sbatch(*submit, f"--wrap={trap}{work}")
+    try:
+        await until((tmp_path / "ready").exists)
+        if way != "trap":
+            dependency = f"afterany:{job}" if way == "afterany" else way
+            other = slurm.sbatch(*submit, f"--dependency={dependency}", "--wrap=sleep 300")
+        await asyncio.sleep(1.1)  # Slurm's times are whole seconds
+        if way != "trap":
+            (tmp_path / "fail").touch()
+            await until(lambda: state_of(slurm, other) == "RUNNING")
+        done = await scheduler.restart(order(5, job="link", launch=str(job), attempt=1))
+        assert (done.status, done.detail.reason_code) == ("job_over", "has_successor")
+        assert state_of(slurm, job) == ("CANCELLED" if way == "trap" else "FAILED")
+    finally:
+        slurm.call("scancel", "--name=link")
+        await until(lambda: slurm.are_idle(len(slurm.nodes)))
+
+
+@pytest.mark.sampled
+async def test_a_requeue_keeps_the_log_and_the_owner_finds_the_cause(
+    slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
+) -> None:
+    job = slurm.sbatch(f"--chdir={tmp_path}", "--requeue", "--wrap=echo start; sleep 300")
+    log = tmp_path / f"slurm-{job}.out"
+    try:
+        await until(lambda: log.exists() and log.read_text())
+        event = SchedulerEvent(
+            id="e",
+            reason="Drain",
+            text="",
+            is_warning=False,
+            nodes=(),
+            jobs=[f"a@{job}"],
+            owner_text="GPU 0 of gpu0 has failed",
+        )
+        await scheduler.record(event)
+        await until(lambda: "Outrider: GPU 0 of gpu0 has failed" in log.read_text())
+        restart = order(5, job="a", launch=str(job), attempt=1, only_if_running=True)
+        assert (await scheduler.restart(restart)).status == "done"
+        await until(Path(f"{log}.attempt2").exists)
+        assert "GPU 0 of gpu0" in log.read_text()
+        assert "AdminComment=Outrider: GPU 0" in slurm.scontrol("show", "job", str(job))
+    finally:
+        slurm.call("scancel", str(job))
+        await until(lambda: slurm.are_idle(len(slurm.nodes)))

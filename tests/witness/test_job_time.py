@@ -338,3 +338,24 @@ async def test_a_step_of_each_minute_outlasts_the_witness_for_a_day(site):
     site.clock.advance(2 * 86_400)
     await site.history.write()
     assert not list((site.folder / "steps").iterdir())
+
+
+async def test_a_job_without_steps_loses_the_time_from_its_failure_to_its_next_start(site):
+    def start(attempt):
+        data = {"attempt": attempt, "launch": "7", "slots": [["n1", 0], ["n2", 0]]}
+        signal = Signal(t=0, kind="job", job="p", value=attempt, source="processes", data=data)
+        site.recent.on_signal(signal)
+        site.history.advance()
+
+    start(1)
+    site.wait(100)
+    site.history.down_jobs = {"p@7"}
+    site.wait(40)
+    site.history.down_jobs = ()
+    start(2)
+    site.wait(60)
+    intervals = [found for found in await site.history.intervals(0) if found.job == "p"]
+    period = Period(site="s", nodes=2, since=0, until=site.clock.wall(), records=[])
+    total = site_report(period, intervals, lambda job: None).total
+    assert (total.goodput, total.gpu_hours) == (None, 0)
+    assert (total.lost_gpu_hours * 1800, total.job_hours * 3600) == pytest.approx((40, 200))

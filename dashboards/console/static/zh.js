@@ -505,7 +505,7 @@ export const zhFaults = {
   "node.reboot": "节点在工作中重启。",
   "node.reclaim": "云厂商即将收回节点。",
   "node.reported": "其他工具报告该节点有问题。",
-  "node.repeated_failures": "作业在同一节点上反复失败，离开该节点后正常训练。",
+  "node.repeated_failures": "作业在同一节点上反复失败，而该节点未报告硬件错误。",
   "node.unstable": "节点反复失联又恢复。",
   "path.broken": "部分见证者到不了一个证明在线的节点。",
   "storage.errors": "节点的磁盘或本地文件系统报错。",

@@ -408,7 +408,7 @@ groups:
       cluster: cluster
       source: rules
     annotations:
-      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job failed repeatedly on one node and now runs normally without that node.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}Jobs have failed repeatedly on one node, which reports no hardware error.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
       description: 'Outrider confirmed node.repeated_failures. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
       runbook: outrider explain node.repeated_failures
   - alert: OutriderAgentLost

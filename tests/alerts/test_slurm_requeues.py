@@ -1,0 +1,57 @@
+"""What Slurm's adapter reads before a requeue: GPUs, successors and the files of the log."""
+
+from dataclasses import replace
+
+import pytest
+
+from alerts.schedulers.slurm_api import QueuedJob, parse_job, parse_lines
+from alerts.schedulers.slurm_requeues import find_successor, next_logs
+
+JOB = replace(
+    parse_job({"job_id": 7, "name": "llm", "job_state": "RUNNING"}), start_wall=100.0, folder="/w"
+)
+OTHER = QueuedJob(8, 8, 0, 50.0, 50.0, "/w", "llm")
+
+
+def test_gres_indices_are_read_from_lines_and_from_json():
+    line = (
+        "JobId=7 JobState=RUNNING NodeList=n[1-3] JOB_GRES=gpu:6"
+        "   Nodes=n[1-2] CPU_IDs=0 Mem=0 GRES=gpu:a100:3(IDX:0-1,3),nic:1(IDX:2)"
+        "   Nodes=n3 CPU_IDs=0 Mem=0 GRES= MinCPUsNode=1"
+    )
+    given = {"n1": (0, 1, 3), "n2": (0, 1, 3), "n3": ()}
+    assert parse_job(*parse_lines(line)).gpus == given
+    details = ["gpu:a100:3(IDX:0-1,3)"] * 2 + ["shard:1(IDX:0)"]
+    assert parse_job({"nodes": "n[1-3]", "gres_detail": details}).gpus == given
+    assert parse_job({"nodes": "n[1-3]", "gres_detail": []}).gpus == {}
+
+
+@pytest.mark.parametrize(
+    ("failed_wall", "changes", "is_successor"),
+    [
+        pytest.param(500.0, {}, False, id="a trial that has run beside it"),
+        pytest.param(500.0, {"eligible_wall": 500.0, "name": "eval"}, True, id="afterany"),
+        pytest.param(500.0, {"eligible_wall": 0.0}, False, id="a dependency that still waits"),
+        pytest.param(0.0, {"eligible_wall": 500.0}, False, id="released by another job"),
+        pytest.param(0.0, {"submit_wall": 499.0, "eligible_wall": 499.0}, True, id="resubmitted"),
+        pytest.param(0.0, {"submit_wall": 499.0, "folder": "/v"}, False, id="another folder"),
+        pytest.param(0.0, {"submit_wall": 499.0, "restarts": 1}, False, id="requeued with it"),
+        pytest.param(500.0, {"eligible_wall": 500.0, "array_id": 5}, False, id="its array"),
+    ],
+)
+def test_a_successor_was_released_or_submitted_by_the_jobs_end(failed_wall, changes, is_successor):
+    job = replace(JOB, failed_wall=failed_wall, array_task="5_2")
+    assert (find_successor(job, [replace(OTHER, **changes)], 501.0) == 8) == is_successor
+
+
+@pytest.mark.parametrize(
+    ("output", "errors", "script", "logs"),
+    [
+        ("", "", "", {"StdOut": "/w/slurm-7.out.attempt3"}),
+        ("/o.attempt2", "/o.attempt2", "", {"StdOut": "/o.attempt3"}),
+        ("/dev/null", "/e", "", {"StdErr": "/e.attempt3"}),
+        ("/o", "/e", "#!/bin/sh\n#SBATCH -N2 --open-mode=append\n", {}),
+    ],
+)
+def test_the_next_attempt_gets_new_files_unless_it_appends(output, errors, script, logs):
+    assert next_logs(replace(JOB, output=output, errors=errors), script, 3) == logs
