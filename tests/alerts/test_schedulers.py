@@ -39,6 +39,7 @@ from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import (
     SlurmJob,
     SlurmNode,
+    allocations_of,
     choose_job,
     parse_error,
     parse_job,
@@ -107,6 +108,7 @@ class FakeSlurm:
             held=False,
         )
         self.asked: tuple[str, ...] = ()
+        self.neighbours: list[SlurmJob] = []
         self.folder, self.broken = folder, False
 
     async def open(self) -> None: ...
@@ -138,6 +140,15 @@ class FakeSlurm:
     async def jobs(self) -> list[SlurmJob]:
         self._try()
         return [self.one]
+
+    async def allocations(self):
+        return allocations_of([await self.job(7), *self.neighbours])
+
+    async def jobs_of(self, user):
+        return []
+
+    async def script(self, job):
+        return ""
 
     async def update(self, *words: str) -> None:
         self._try()
@@ -1054,6 +1065,20 @@ async def test_only_a_silent_node_is_set_down_and_it_keeps_its_reason(
         )
     assert ("DOWN" in world.states["n2"]) is is_set_down
     assert not reason or world.reasons["n2"] == reason
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_a_node_on_which_a_job_without_a_fence_may_run_is_not_set_down(tmp_path, is_plain):
+    world = FakeSlurm(tmp_path)
+    world.neighbours = [] if is_plain else [replace(world.one, job_id=8)]
+    world.one = replace(world.one, states=frozenset({"COMPLETING"}), held=True)
+    world.states["n2"].add("NOT_RESPONDING")
+    target = SlurmTarget(name="slurm", rank_map_dir=str(tmp_path))
+    with pytest.raises(SchedulerError, match="still COMPLETING"):
+        await SlurmScheduler(target, world, AsyncMock()).restart(
+            msgspec.structs.replace(RESTART, end_first=is_plain)
+        )
+    assert "DOWN" not in world.states["n2"]
 
 
 @pytest.mark.parametrize(("required", "is_ours"), [(("n1", "n3", "n9"), True), (("n1",), False)])

@@ -29,7 +29,7 @@ def test_the_limit_is_read_from_slurms_configuration(parameters, user, limit):
 def test_slurm_refuses_no_request_and_a_drain_goes_ahead_of_polls(monkeypatch):
     sent = []
 
-    async def call(self, *words):
+    async def call(self, *words, program=""):
         sent.append(time.monotonic())
         return CONFIG.format("rl_enable")
 

@@ -84,7 +84,11 @@ def test_ports_that_go_down_together_name_their_common_part(case: str) -> None:
     many = [line for line in final(lines) if line["fault"] in ("switch.down", "domain.lost")]
     assert [(line["fault"], line["subject"]) for line in many] == [(fault, subject)]
     others = [line for line in final(lines) if line not in many]
-    assert len(others) <= (1 if "elsewhere" in case else 0) and harmless(lines)
+    is_elsewhere = "elsewhere" in case
+    assert len(others) <= is_elsewhere
+    assert [name for name in actions(lines) if name not in ("page", "snapshot")] == [
+        "drain"
+    ] * is_elsewhere
 
 
 def test_rail_that_fails_leaf_by_leaf_is_one_incident() -> None:

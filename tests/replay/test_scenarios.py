@@ -153,7 +153,12 @@ def test_lost_gpu_is_confirmed_at_once_and_its_node_replaced() -> None:
     stop = pause(40.5, "n1", None, data={"heartbeats": False, "steps": True})
     lines = run(header(until=80), xid(40, 79), xid(40.2, 154, text=wanted), stop)
     assert confirmed(lines) == [("gpu.fallen_off_bus", "restart")]
-    assert lines[1]["t"] == 40.0 and actions(lines) == ["snapshot", "quarantine", "restart"]
+    assert lines[1]["t"] == 40.0 and actions(lines) == [
+        "drain",
+        "snapshot",
+        "quarantine",
+        "restart",
+    ]
 
 
 def test_uncertain_error_code_waits_for_a_second_layer() -> None:

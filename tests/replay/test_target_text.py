@@ -64,7 +64,8 @@ def test_ranges_contain_each_rank_once(ranks: set[int]) -> None:
 
 @pytest.mark.parametrize("command", [replay, explain_incident])
 def test_a_notification_is_called_a_page_only_in_json(command, tmp_path) -> None:
-    down = {"t": 1, "kind": "link", "node": "n5", "nic": "a", "data": {"state": "down"}}
+    data = {"state": "down", "was_up": False}
+    down = {"t": 1, "kind": "link", "node": "n5", "nic": "a", "data": data}
     (trace := tmp_path / "trace").write_text(
         f"{json.dumps(header(until=70))}\n{json.dumps(down)}\n"
     )

@@ -350,7 +350,7 @@ async def test_a_node_that_is_lost_soon_after_its_reboot_is_reported(running, se
         await site.wait(seconds)
         site.silent["n0"] = "none"
         await site.wait(37)
-        assert (site.alerts, site.orders) == (["node.lost warning firing"], {"quarantine"})
+        assert (site.alerts, site.orders) == (["node.lost warning firing"], {"drain"})
 
 
 async def test_a_maintenance_hides_no_xid_and_no_fault_that_outlasts_it(running):

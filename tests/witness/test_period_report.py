@@ -140,7 +140,7 @@ async def test_sums_up_a_week(site):
     ]
     total = found["total"]
     assert total["goodput"] == pytest.approx(1 - 56 / 1760)
-    assert (total["mtbf_hours"], total["unknown_gpu_hours"]) == pytest.approx((60, 24))
+    assert (total["mtbf_hours"], total["unknown_gpu_hours"]) == pytest.approx((61.5, 24))
     assert sum(column["lost_gpu_hours"] for column in found["columns"]) == pytest.approx(56)
     assert [(team["name"], round(team["goodput"], 3)) for team in found["teams"]] == [
         ("vision", 0.95)
