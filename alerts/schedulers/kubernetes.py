@@ -77,6 +77,7 @@ from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import JobObject, ListedJob, ScheduledJob, SchedulerState
 from detectors.witness.api.pod_jobs import pod_collections
 from outrider.base.json_types import JsonObject
+from outrider.catalogue import FAULTS
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
 from outrider.model.job_keys import id_of, name_of
@@ -290,7 +291,9 @@ class KubernetesScheduler(KubeNodes):
             if (job := self._job_pods.qualified_job(pod)) in order.unstarted
             and (is_quarantine or job in order.idle or pod_phase(pod) == "Pending")
         ]
-        await self._job_pods.replace(pods, {node} if is_quarantine else set())
+        fault = FAULTS.get(order.fault or "")
+        is_lost = is_quarantine or (fault is not None and fault.loses_host)
+        await self._job_pods.replace(pods, {node} if is_lost else set())
         return replace(removal, note=f"{removal.note}; {len(pods)} pods without ranks replaced")
 
     async def restart(self, order: Data) -> Done:

@@ -508,7 +508,9 @@ class SlurmModel:
                 self.violations.append(Violation(PEOPLE_WIN, text))
             self._check_kept(job)
             if job.state == "FAILED" and job.submission.spec.is_left_to_owner:
-                self.violations.append(Violation(PEOPLE_WIN, f"job {job.number} was to stay ended"))
+                self.violations.append(
+                    Violation(HEALTHY_UNTOUCHED, f"job {job.number} was to stay ended")
+                )
             if job.state != "PENDING":
                 job.log_at_risk = "" if job.submission.spec.has_sdk else job.output
                 self._requeue(job)
