@@ -1,6 +1,7 @@
 """The real processes of a site on this machine, its emulated nodes, and what they use."""
 
 import asyncio
+import asyncio.sslproto
 import contextlib
 import multiprocessing
 import os
@@ -26,7 +27,6 @@ from detectors.ledger import make_ledger
 from detectors.ledger.etcd import EtcdLedger
 from detectors.ledger.protocol import StoredIncident
 from detectors.ledger.views import SiteStatus
-from detectors.witness.api.server import use_small_tls_buffers
 from drills.harness.etcd import EtcdCluster
 from drills.harness.ports import free_port
 from drills.harness.processes import (
@@ -117,7 +117,7 @@ class LargeSite:
         self._config = self._processes.config
         if tls:
             issue_certificates(self._config)
-            use_small_tls_buffers()
+            asyncio.sslproto.SSLProtocol.max_size = 16 << 10  # kept for each of all connections
         self._context = multiprocessing.get_context("spawn")
         self._is_silent = self._context.RawArray("b", len(self._names))
         settings = PartnerSettings(

@@ -1,20 +1,22 @@
 """The certificates of `config init`, and their renewal."""
 
-import asyncio.sslproto
+import asyncio
 import contextlib
 import os
+import random
 import socket
 import ssl
 import tracemalloc
 from pathlib import Path
 from unittest.mock import Mock
 
+import aiohttp
 import pytest
 from aiohttp import web
 from click.testing import CliRunner, Result
 from tls_files import authority
 
-from detectors.witness.api.server import serve
+from detectors.witness.api.server import _TlsProtocol, serve
 from drills.harness.ports import free_port
 from outrider.base.system.tls import client_context, server_context
 from outrider.cli.operators.doctor import check_certificates
@@ -124,7 +126,7 @@ def test_a_site_without_tls_is_told_the_step() -> None:
 
 
 async def test_a_connection_costs_a_listener_little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(asyncio.sslproto.SSLProtocol, "max_size", 256 << 10)  # as in a new process
+    monkeypatch.setattr("asyncio.sslproto.SSLProtocol.max_size", 256 << 10)  # as in a new process
     await asyncio.to_thread(init)
     port = free_port()
     runner = await serve(web.Application(), "127.0.0.1", port, listener_of("witness"))
@@ -143,3 +145,28 @@ async def test_a_connection_costs_a_listener_little_memory(monkeypatch: pytest.M
         assert await asyncio.to_thread(bytes_of_each, 20) < 100_000
     finally:
         await runner.cleanup()
+
+
+async def test_a_listener_reads_a_large_body_in_few_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def echo(request: web.Request) -> web.Response:
+        return web.Response(body=await request.read())
+
+    sizes = []
+    read = _TlsProtocol.buffer_updated
+    monkeypatch.setattr(
+        _TlsProtocol, "buffer_updated", lambda own, size: (sizes.append(size), read(own, size))
+    )
+    await asyncio.to_thread(init)
+    port = free_port()
+    application = web.Application()
+    application.router.add_post("/", echo)
+    runner = await serve(application, "127.0.0.1", port, listener_of("witness"))
+    bodies = [random.Random(seed).randbytes(500_001) for seed in range(3)]
+    try:
+        async with aiohttp.ClientSession(f"https://127.0.0.1:{port}") as session:
+            trust = client_context("secrets/ca.pem")
+            posts = (session.post("/", data=body, ssl=trust) for body in bodies)
+            assert [await answer.read() for answer in await asyncio.gather(*posts)] == bodies
+    finally:
+        await runner.cleanup()
+    assert max(sizes) > 8 * _TlsProtocol.max_size

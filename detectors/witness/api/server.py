@@ -41,9 +41,7 @@ from detectors.witness.status.recent_state import RecentState
 from outrider.base.errors import OutriderError
 from outrider.base.json_types import JsonObject
 from outrider.base.system.gzip_responses import accepts_gzip, to_gzip
-from outrider.base.system.nesting import (
-    decode_within_limit,
-)
+from outrider.base.system.nesting import decode_within_limit
 from outrider.config.security import SecuritySection, Team, read_secrets
 from outrider.config.site import Config
 from outrider.model.fleet import Fleet
@@ -68,17 +66,12 @@ UNPROVEN_SECONDS: Final = 10.0
 UNPROVEN_PER_ADDRESS: Final = 64
 UNPROVEN_MAX: Final = 2_048
 #: Longest TLS handshake, seconds.
-HANDSHAKE_SECONDS: Final = 5.0
+HANDSHAKE_SECONDS: Final = 5
 BACKLOG: Final = 1_024
 #: Connections accepted in one turn of the event loop. A decision takes dozens of turns.
 ACCEPTS_PER_ITERATION: Final = 8
-#: Read buffer of each TLS connection. asyncio's 256 KiB would be 640 MB for 1,250 nodes.
-TLS_BUFFER_BYTES: Final = 8 << 10
-
-
-def use_small_tls_buffers() -> None:
-    """Set the read buffer of this process's TLS connections; asyncio has no argument for it."""
-    asyncio.sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES
+#: Longest read from a socket, as in asyncio.
+READ_BYTES: Final = 256 << 10
 
 
 class Connections:
@@ -142,10 +135,16 @@ class _Guarded(asyncio.Protocol):
         self._connections = connections
         self._transport: asyncio.BaseTransport | None = None
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+    def count(self, transport: asyncio.BaseTransport | None) -> None:
+        """Count the connection as unproven, under this transport from now on; None: it is over."""
+        self._connections.remove(self._transport)
         self._transport = transport
+        if transport is not None:
+            self._connections.add(transport)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._inner.connection_made(transport)
-        self._connections.add(transport)
+        self.count(transport)
 
     def data_received(self, data: bytes) -> None:
         self._inner.data_received(data)
@@ -160,53 +159,48 @@ class _Guarded(asyncio.Protocol):
         self._inner.resume_writing()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._connections.remove(self._transport)
+        self.count(None)
         self._inner.connection_lost(error)
 
 
-class _Handshake(asyncio.Protocol):
-    """Counts a connection during its TLS handshake, then hands it to the protocol of `make`.
+class _TlsProtocol(asyncio.sslproto.SSLProtocol):
+    """TLS for one connection, which is counted from before its handshake.
 
-    A listener with `ssl=` would show the connection only after the handshake.
+    asyncio would keep `READ_BYTES` for each connection, 640 MB for 1,250 nodes. With a smaller
+    buffer alone, a large batch would take hundreds of turns of the loop. So the connections of a
+    listener read into one `shared` buffer, and decrypt that in pieces.
     """
 
-    def __init__(
-        self, make: Callable[[], asyncio.Protocol], tls: ssl.SSLContext, connections: Connections
-    ) -> None:
-        self._make = make
-        self._tls = tls
-        self._connections = connections
-        #: What arrived together with the end of the handshake.
-        self._early = b""
+    max_size = 2 << 10
+
+    def __init__(self, guarded: _Guarded, tls: ssl.SSLContext, shared: memoryview) -> None:
+        super().__init__(
+            asyncio.get_running_loop(),
+            guarded,
+            tls,
+            waiter=None,  # type: ignore[arg-type]
+            server_side=True,
+            ssl_handshake_timeout=HANDSHAKE_SECONDS,
+        )
+        self._guarded = guarded
+        self._shared = shared
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._connections.add(transport)
-        # The task begins before the loop reads from the socket.
-        self._task = asyncio.create_task(self._start_tls(transport))
+        self._guarded.count(transport)
+        super().connection_made(transport)
 
-    def data_received(self, data: bytes) -> None:
-        self._early += data
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._guarded.count(None)
+        super().connection_lost(exc)
 
-    async def _start_tls(self, plain: asyncio.Transport) -> None:
-        try:
-            if plain.is_closing():
-                return
-            secure = await asyncio.get_running_loop().start_tls(
-                plain, self, self._tls, server_side=True, ssl_handshake_timeout=HANDSHAKE_SECONDS
-            )
-        except OSError:
-            plain.abort()
-            return
-        finally:
-            self._connections.remove(plain)
-        if secure is None or plain.is_closing():
-            return
-        protocol = self._make()
-        secure.set_protocol(protocol)
-        protocol.connection_made(secure)
-        if self._early:
-            protocol.data_received(self._early)
+    def get_buffer(self, n: int) -> memoryview:
+        return self._shared
+
+    def buffer_updated(self, nbytes: int) -> None:
+        for start in range(0, nbytes, self.max_size):
+            piece = self._shared[start : min(start + self.max_size, nbytes)]
+            super().get_buffer(len(piece))[: len(piece)] = piece
+            super().buffer_updated(len(piece))
 
 
 class GuardedSite(web.BaseSite):
@@ -242,14 +236,13 @@ class GuardedSite(web.BaseSite):
         assert self._make_protocol is not None
         server: Callable[[], asyncio.Protocol] = self._make_protocol
         tls = self._tls
-        if tls is not None:
-            use_small_tls_buffers()
+        shared = memoryview(bytearray(READ_BYTES))
 
-        def guarded() -> asyncio.Protocol:
+        def guarded() -> _Guarded:
             return _Guarded(self._front(server) if self._front else server(), self._connections)
 
         listener = self._listener = await asyncio.get_running_loop().create_server(
-            lambda: guarded() if tls is None else _Handshake(guarded, tls, self._connections),
+            lambda: guarded() if tls is None else _TlsProtocol(guarded(), tls, shared),
             self._address,
             self.port,
             backlog=ACCEPTS_PER_ITERATION,
