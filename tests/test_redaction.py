@@ -27,6 +27,14 @@ SECRET = "Zq7" * 11
         "https://s.example/d?sv=1&sig={}",
         "AccountName=a;AccountKey={}",
         "Authorization: Basic {}",
+        "{{'Authorization': 'token {}'}}",
+        "postgres://ann:a/{}@db/x",
+        "Command '['hf', 'login', '--token', '{}']' returned non-zero exit status 1",
+        "curl -sS -u ann:{} https://s.example",
+        "secret_key: {}",
+        "WANDB_KEY={}",
+        "404 for url: https://hooks.slack.com/services/T0/B0/{}",
+        "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n{}\n-----END",
         "-----BEGIN RSA PRIVATE KEY-----\n{}\n-----END RSA PRIVATE KEY-----",
         *(
             f"refused '{prefix}{{}}'"
@@ -45,6 +53,8 @@ def test_a_secret_of_a_known_shape_is_removed_once(form: str) -> None:
     [
         "in hf_hub_download_with_retries of task-0123456789abcdef",
         "https://hub.example/models/llm@main?revision=3",
+        "https://hub.example:8443/models/llm@main",
+        "authorization failed: permission denied",
         "basic indexing failed at 10.0.0.1:29500",
     ],
 )
@@ -70,6 +80,10 @@ def test_a_value_is_removed_also_where_the_text_is_cut() -> None:
     value = "made-up-value-1234"
     assert redact(f"{value}, {value[:12]}", [value]) == "[redacted], [redacted]"
     assert "made-up" not in redact("x" * (TEXT_MAX - 10) + value, [value])
+
+
+def test_a_value_is_removed_also_from_a_url() -> None:
+    assert redact("GET /d?t=made%2Fup%2Bvalue", ["made/up+value"]) == "GET /d?t=[redacted]"
 
 
 def test_the_sdk_and_the_launcher_remove_their_own_values(monkeypatch: pytest.MonkeyPatch) -> None:

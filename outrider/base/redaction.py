@@ -4,6 +4,7 @@ import functools
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final
+from urllib.parse import quote
 
 REDACTED: Final = "[redacted]"
 #: Longest text that is kept, characters; the rest is cut off. A log line may have 10 MB.
@@ -14,7 +15,9 @@ VALUE_CHARS_MAX: Final = 1024
 #: A shorter value, or a shorter beginning of one, is likely to be an ordinary word too.
 VALUE_CHARS_MIN: Final = 8
 
-_NAMES: Final = r"(?:password|passwd|passphrase|secret|token|(?:api|access|account)[_-]?key)"
+_NAMES: Final = (
+    r"(?:password|passwd|passphrase|secret|token|(?:api|access|account|secret|private)[_-]?key)"
+)
 _NEW: Final = r"(?!\[redacted\])"
 #: Hugging Face, GitHub, GitLab, OpenAI and Anthropic, Slack, Weights & Biases, NVIDIA, PyPI, npm,
 #: Google, Docker, Vault, Outrider's webhooks, and JSON web tokens.
@@ -25,11 +28,14 @@ _PREFIXES: Final = (
 #: Group 1 is kept, the rest is replaced. Others write the text that is searched, so no pattern
 #: may need more than linear time: no unbounded repetition before the part that must match.
 _SHAPES: Final = (
-    r"(-----BEGIN [A-Z ]{0,30}PRIVATE KEY-----)[^-]+",
+    r"(-----BEGIN [A-Z ]{0,30}PRIVATE KEY-----)(?:[^-]|-(?!--))+",
     rf"(?i)({_NAMES}\\?[\"']?\s*[=:]\s*+){_NEW}(?:\"(?:[^\"\\]|\\.)*\"|'(?:[^'\\]|\\.)*'|\S+)",
-    rf"(?i)(--(?:[\w-]{{0,40}}[_-])?{_NAMES}\s+){_NEW}[^\s-]\S*",
-    r"(?i)(\b(?:bearer\s+|basic\s+(?![a-z]+\b(?!=))))[A-Za-z0-9._~+/=-]{8,}",
-    r"(://)[^\s/]+(?=@)",
+    rf"(?i)(--(?:[\w-]{{0,40}}[_-])?{_NAMES}(?:\s+|[\"'], [\"'])){_NEW}[^\s-]\S*",
+    r"(_KEY=)[\w/+-]{20,}",
+    r"(\bcurl\b.{0,200}?(?:-u|--user)[ '\",]+)[^\s:]{1,64}:\S+",
+    r"(?i)(\b(?:bearer\s+|authorization\W{1,4}(?:token|apikey|key)\s+|basic\s+(?![a-z]+\b(?!=))))[A-Za-z0-9._~+/=-]{8,}",
+    r"(://)(?:[^\s/]+|[^\s/:]+:(?!\d+/)\S{1,128}?)(?=@)",
+    r"(hooks\.slack\.com/\w{1,20}/|discord\.com/api/webhooks/)[\w/-]+",
     r"(?i)((?:[?&;]|%26)(?:[\w-]{0,20}(?:signature|credential)|sig|key)(?:=|%3D))[^\s&\"']+",
     rf"()(?<![\w-])(?:{_PREFIXES})[\w.-]{{12,}}",
     r"()\b(?:AKIA|ASIA)[A-Z0-9]{16}\b",
@@ -63,7 +69,9 @@ def redact(text: str, values: Iterable[str] = ()) -> str:
     """
     more = len(text) - TEXT_MAX
     text = text[:TEXT_MAX]
-    for value in sorted(values, key=len, reverse=True):
+    # In a URL, a value's `/`, `+` and `=` are escaped.
+    forms = {form for value in values for form in (value, quote(value, safe="", errors="replace"))}
+    for value in sorted(forms, key=len, reverse=True):
         text = text.replace(value, REDACTED)
         start = text.rfind(value[:VALUE_CHARS_MIN])
         if start >= 0 and value.startswith(text[start:]):
