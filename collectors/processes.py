@@ -34,6 +34,7 @@ from collectors.runtime.process_tree import (
     parse_stat,
     with_pod_job,
 )
+from collectors.runtime.slurm_jobs import is_guest, slurm_job_of
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
@@ -52,6 +53,7 @@ from outrider.base.rank_environment import (
     RANK_VARIABLES,
     RUN_DIR,
     WORLD_MAX,
+    launch_of,
     owner_of,
     world_of,
 )
@@ -190,20 +192,22 @@ def of_first_user(
     ranks: list[RankProcess],
     known: Container[int] = (),
     users: Mapping[str, list[int]] | None = None,
+    guests: Container[int] = (),
 ) -> list[RankProcess]:
     """Return the ranks in order, without those that another user started under a job's key.
 
     Every user can start a process with the environment of a rank, and end it. An old process can
     get that environment by `exec`, so the `users` that the agent has for a job come first, and then
-    the `known` ranks. Of more than `RANKS_MAX`, each user gets an equal share.
+    the `known` ranks. `guests`, which run in another Slurm job than they say, come last. Of more
+    than `RANKS_MAX`, each user gets an equal share.
     """
 
-    def precedence(rank: RankProcess) -> tuple[bool, bool, int]:
+    def precedence(rank: RankProcess) -> tuple[bool, bool, bool, int]:
         is_owner = any(
             rank.user in own and may_be_same(key, rank.job_key)
             for key, own in (users or {}).items()
         )
-        return not is_owner, rank.root not in known, rank.start_ticks
+        return rank.root in guests, not is_owner, rank.root not in known, rank.start_ticks
 
     owners: dict[str, int] = {}
     for rank in sorted(ranks, key=precedence):
@@ -393,10 +397,14 @@ class Processes(Collector):
             key = (rank.pid, rank.start_ticks)
             secrets = self._secrets[key] = known[key] if key in known else self._read_secrets(rank)
             launcher = self._tree.launcher_of(root)
-            if launcher is not None and launcher.user != rank.user:
-                yield FoundRank(rank.job_key, launcher.user, root)  # the job's owner has started it
+            slurm_job = self._slurm_job(root)
+            if launcher is not None and launcher.user != rank.user:  # the owner has started it
+                yield FoundRank(rank.job_key, launcher.user, root, slurm_job=slurm_job)
             program = 0 if root in self._sdk_pids else rank.pid
-            yield FoundRank(rank.job_key, rank.user, root, rank.rank, program, secrets)
+            yield FoundRank(rank.job_key, rank.user, root, rank.rank, program, secrets, slurm_job)
+
+    def _slurm_job(self, pid: int) -> str:
+        return self._known[pid].slurm_job if pid in self._known else ""
 
     def _read_secrets(self, rank: RankProcess) -> tuple[str, ...]:
         self.track_call("environment of a process", process=rank.pid)
@@ -487,9 +495,11 @@ class Processes(Collector):
             processes, before, {rank.pid for rank in self._update.ranks}
         )
         self._exclude(tree.excluded)
-        selected = {
-            rank.root: rank for rank in of_first_user(tree.ranks, before, self._update.users)
+        guests = {
+            rank.root for rank in tree.ranks if is_guest(rank.launch, self._slurm_job(rank.root))
         }
+        ranks = of_first_user(tree.ranks, before, self._update.users, guests)
+        selected = {rank.root: rank for rank in ranks}
         for root in before.keys() - selected.keys():
             # Such as torchrun's own process, now that it has workers. An exit is reported later.
             if not (self._is_ending(root) or tree.is_between_programs(before[root])):
@@ -547,7 +557,10 @@ class Processes(Collector):
         # So the environment is read again, a few times.
         if before and before.reads >= ENVIRONMENT_READS_MAX:
             return replace(before, parent=parent, group=group, cpu_ticks=cpu_ticks)
+        slurm_job = slurm_job_of(pid, self._proc)
         environment = self._read_environment(pid)
+        if slurm_job and environment and not launch_of(environment):
+            environment["OUTRIDER_LAUNCH"] = slurm_job
         if before and not environment:
             environment = before.environment  # it is ending, or has overwritten its title
         is_launcher = bool(_OUTRIDER_RUN.search(read_text(f"{self._proc}/{pid}/cmdline") or ""))
@@ -565,6 +578,7 @@ class Processes(Collector):
             is_launcher=is_launcher,
             is_excluded=bool(before and before.is_excluded and before.environment == environment),
             pod="" if is_launcher else self._deciding_pod(pid, environment),
+            slurm_job=slurm_job or (before.slurm_job if before else ""),
         )
 
     def _deciding_pod(self, pid: int, environment: Mapping[str, str]) -> str:

@@ -897,6 +897,7 @@ class JobPayload(Payload):
         requests_nodes: its launchers ask the scheduler for a node in place of one that they lose.
         fast_start: the attempt uses standbys or received caches on the reporting node.
         lacks_agent: its ranks' variables name a folder for the SDK, but no agent.
+        is_guest: on the reporting node it runs in another Slurm job than its id names.
     """
 
     slots: tuple[tuple[str, int], ...] | None = None
@@ -915,6 +916,7 @@ class JobPayload(Payload):
     requests_nodes: bool = False
     fast_start: bool = False
     lacks_agent: bool = False
+    is_guest: bool = False
 
 
 class RankErrorPayload(Payload):

@@ -75,6 +75,8 @@ class ProcessInfo:
     is_excluded: bool = False
     #: Uid of its pod, if that decides which job it belongs to: it cannot name its job itself.
     pod: str = ""
+    #: The Slurm job that its cgroups name; empty: none.
+    slurm_job: str = ""
 
     @property
     def may_be_rank(self) -> bool:

@@ -42,7 +42,7 @@ class FoundRank(msgspec.Struct, frozen=True, array_like=True):
     """A process that a collector takes for a rank of the job with a key, and its user.
 
     `program`: the pid of what it runs, perhaps below a wrapper; 0: unknown, or it uses the SDK.
-    `secrets`: the values of its secret variables.
+    `secrets`: the values of its secret variables. `slurm_job`: the one that its cgroups name.
     """
 
     job: str
@@ -51,6 +51,7 @@ class FoundRank(msgspec.Struct, frozen=True, array_like=True):
     rank: int = 0
     program: int = 0
     secrets: tuple[str, ...] = ()
+    slurm_job: str = ""
 
 
 class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):

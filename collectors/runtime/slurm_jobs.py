@@ -1,0 +1,33 @@
+"""Find the Slurm job in which a process runs. Unlike its variables, its cgroup cannot be forged.
+
+Source: Slurm's manual, "Control Group in Slurm" and "Control Group v2 plugin".
+"""
+
+import re
+from pathlib import Path
+from typing import Final
+
+from outrider.model.job_keys import job_id_of
+
+#: From the root: users can create groups of any name below their own slice.
+_JOB_GROUP: Final = re.compile(
+    r"^\d+:[^:\n]*:/(?:slurm[^/\n]*/uid_\d+|system\.slice/[^/\n]*slurmstepd\.scope)/job_(\d+)\b",
+    re.MULTILINE,
+)
+#: Slurm's highest `MaxJobId` is 67,043,328.
+_ID_DIGITS_MAX: Final = 8
+
+
+def slurm_job_of(pid: int, proc: Path = Path("/proc")) -> str:
+    """Return the id of a process's Slurm job; empty: its cgroups name none."""
+    try:
+        found = _JOB_GROUP.search((proc / str(pid) / "cgroup").read_text(errors="replace"))
+    except OSError:
+        return ""
+    return found[1] if found else ""
+
+
+def is_guest(launch: str, slurm_job: str) -> bool:
+    """Return whether a process of one Slurm job gives the id of another, as a spare does."""
+    claimed = job_id_of(launch)
+    return slurm_job not in ("", claimed) and claimed.isdecimal() and len(claimed) <= _ID_DIGITS_MAX
