@@ -8,6 +8,8 @@ import traceback
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+import msgspec
+
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.metrics import MetricFamily, MetricsExposition, metric_family
 from collectors.agent.base.metrics_server import MetricsServer
@@ -49,7 +51,7 @@ from outrider.model.job_keys import job_key
 from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import Order
-from outrider.signals import Signal
+from outrider.signals import Signal, reported_key
 lazy from outrider.base.system.tls import ReloadingContext
 
 #: Where the agent listens if `[fleet]` gives no address for the node.
@@ -234,7 +236,7 @@ class Agent:
             step_seconds=section.step_signal_seconds,
             launchers=lambda: self.server.connected("launcher"),
             partner=self.partner,
-            on_change=self._on_ranks_changed,
+            on_change=self._update_collectors,
             reruns=policy.reruns_steps,
             owners=self.owners,
             kept_seconds=policy.wait_seconds + policy.init_seconds,
@@ -319,29 +321,31 @@ class Agent:
         self.log.failure("a part of the agent failed", error)
 
     def _on_rank_found(self, rank: FoundRank) -> None:
-        if self.ranks.claim_job(rank.job, rank.uid, rank.pid, is_rank=True):
+        if self.ranks.claim_job(rank.job, rank.uid, rank.pid, rank.slurm_job, is_rank=True):
             self._secrets.add(rank.job, rank.rank, rank.secrets, self.loop.clock.monotonic())
 
     def _on_plain_ranks(self, ranks: list[FoundRank]) -> None:
         if ranks != self._plain_ranks:
             self._plain_ranks = ranks
-            self._on_ranks_changed()
+            self._update_collectors()
 
     def _on_pods_found(self, pods: list[str]) -> None:
         if self._pods.update(pods):
-            self._on_ranks_changed()
+            self._update_collectors()
 
     def _on_collector_signal(self, signal: Signal) -> None:
         if self.ranks.on_collector_signal(signal):
-            self.outgoing.add(self._secrets.redacted(signal))
+            self._send(signal)
 
     def _on_rank_signal(self, signal: Signal) -> None:
         # The spool first: it rejects values that cannot be sent, which would break the scrape too.
-        self.outgoing.add(self._secrets.redacted(signal))
+        self._send(signal)
         self.jobs.observe(signal)
 
-    def _on_ranks_changed(self) -> None:
-        self._update_collectors()
+    def _send(self, signal: Signal) -> None:
+        if signal.kind == "job" and self.owners.is_guest(reported_key(signal)):
+            signal = msgspec.structs.replace(signal, data=signal.data | {"is_guest": True})
+        self.outgoing.add(self._secrets.redacted(signal))
 
     def _update_collectors(self, suspected_job: str | None = None, *, stalled: bool = True) -> None:
         self.supervisor.notify(
@@ -359,7 +363,7 @@ class Agent:
     def _refresh_owners(self) -> None:
         if (users := self.owners.refresh()) != self._users:
             self._users = users
-            self._on_ranks_changed()
+            self._update_collectors()
 
     def _on_witness_lost(self) -> None:
         """Repeat what a witness lacks if it has started again."""

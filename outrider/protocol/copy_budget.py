@@ -23,6 +23,13 @@ class MemoryUse(NamedTuple):
     pending_bytes: int
 
 
+class UserShare(NamedTuple):
+    """What one user's copies need, with those in question, and their part of the budget."""
+
+    need_bytes: int
+    part: float
+
+
 def use_of(areas: Iterable[Path]) -> MemoryUse:
     """Return the memory of these files."""
     size = pending = 0
@@ -45,7 +52,11 @@ def unused_claims(claims: Iterable[tuple[str, int]], partner_areas: Iterable[Pat
 
 
 def why_over_budget(
-    more_bytes: int, use: MemoryUse, free_bytes: float, budget_bytes: int = 0
+    more_bytes: int,
+    use: MemoryUse,
+    free_bytes: float,
+    budget_bytes: int = 0,
+    user: UserShare | None = None,
 ) -> str:
     """Return why a node cannot admit more copies; empty: it can.
 
@@ -60,6 +71,11 @@ def why_over_budget(
         limit, name = budget_bytes, "[agent] copies_budget_bytes"
     else:
         limit, name = available, "the free memory"
-    if need <= limit:
-        return ""
-    return f"no room: the node's copies need {need:,} bytes, over {name} ({limit:,.0f})"
+    if need > limit:
+        return f"no room: the node's copies need {need:,} bytes, over {name} ({limit:,.0f})"
+    if user is not None and user.need_bytes > user.part * limit:
+        return (
+            f"no room: this user's copies need {user.need_bytes:,} bytes, over {user.part:.0%} of"
+            f" {name} ({limit:,.0f}); the rest is kept for other users of the node"
+        )
+    return ""

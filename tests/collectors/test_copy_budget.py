@@ -5,7 +5,8 @@ import os
 
 import pytest
 
-from collectors.agent.base.slots import ConnectedRank, NodeSlots
+from collectors.agent.base import slots
+from collectors.agent.base.slots import ConnectedRank, NodeSlots, open_gpus
 from collectors.agent.copies.partner import PartnerSettings
 from collectors.agent.copies.partner_store import CopyStore
 from outrider.config.agent import AgentSection
@@ -75,3 +76,37 @@ def test_each_node_needs_its_own_name_in_the_network_for_copies():
     assert AgentSection(copies_host="{node}-ib").copies_address("n1") == "n1-ib"
     with pytest.raises(ValueError, match="copies_host"):
         AgentSection(copies_host="ib0")
+
+
+@pytest.mark.parametrize("partner_nodes", [0, 1])
+@pytest.mark.parametrize(("gpus", "own", "areas"), [(8, 0, 8), (8, 4, 12), (8, 8, 16), (0, 0, 12)])
+def test_a_user_leaves_memory_for_those_with_the_other_gpus(
+    tmp_path, monkeypatch, gpus, own, areas, partner_nodes
+):
+    monkeypatch.setattr(slots, "GPUS_FOLDER", tmp_path / "gpus")
+    for gpu in range(gpus):
+        (tmp_path / "gpus" / str(gpu)).mkdir(parents=True)
+    table, store = node_with(tmp_path, 16)
+
+    def rank_of(user, slot, **fields):
+        devices = (f"/dev/nvidia{slot % own}",) if own else ()
+        common = {"copy_bytes": 1, "open_gpus": devices, "uid": os.getuid() + user}
+        return ConnectedRank(job=f"j{user}", slot=slot, rank=slot, **common, **fields)
+
+    for slot in range(16):
+        table.assign(rank_of(1, slot, partner_nodes=partner_nodes), lambda *_: None)
+    for slot in range(16, 32):
+        with contextlib.suppress(OSError):
+            store.keep(rank_of(1, slot), 0, 1, lambda _: "digest")
+    assert len(table) == areas // (1 + partner_nodes)
+    assert len(list(tmp_path.glob("*/*.copy"))) == areas
+    assert table.lacks_room(rank_of(2, 0)) == (areas == 16)
+    for slot in table:
+        slot.remove()
+
+
+def test_the_gpus_of_a_process_are_the_devices_that_it_has_open(monkeypatch):
+    assert open_gpus(os.getpid()) is not None and open_gpus(0) is None
+    names = ["/dev/nvidiactl", "/dev/nvidia3", "/dev/nvidia-uvm", "/dev/nvidia3", "/x/dev/nvidia4"]
+    monkeypatch.setattr(slots, "_open_files", lambda _: dict(enumerate(names)))
+    assert open_gpus(1) == ("/dev/nvidia3",)

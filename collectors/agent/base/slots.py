@@ -13,6 +13,7 @@ import contextlib
 import io
 import mmap
 import os
+import re
 import threading
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
@@ -26,21 +27,30 @@ from outrider.base.system.host_memory import free_bytes
 from outrider.base.system.linux import fix_size, has_fixed_size, memory_file
 from outrider.model.job_keys import job_key
 from outrider.protocol import area, cells, progress_page
-from outrider.protocol.copy_budget import MemoryUse, unused_claims, use_of, why_over_budget
+from outrider.protocol.copy_budget import (
+    MemoryUse,
+    UserShare,
+    unused_claims,
+    use_of,
+    why_over_budget,
+)
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import JobOwner
 
 #: Bound against a runaway program; more than any node has. One user gets at most half, the next one
 #: half of the rest.
 SLOTS_MAX = 128
-#: Part of the file system that the copies of one user may take. Root is not limited.
+#: Part of the file system that the copies of one user may take, and of the budget of a node without
+#: GPUs. Root is not limited.
 USER_PART = 0.8
+#: The driver lists the node's GPUs here.
+GPUS_FOLDER = "/proc/driver/nvidia/gpus"
 #: Reserving memory takes about a second for 2 GB. Up to this size it is done at once, above in a
 #: thread.
 RESERVE_NOW_BYTES = 64 << 20
 #: A file on huge pages may take this much more memory than its size.
 HUGE_PAGE_BYTES = 2 << 20
-#: Open files of a rank among which a restarted agent looks for its progress page.
+#: Open files of a rank among which the agent looks for its progress page and its GPUs.
 DESCRIPTORS_MAX = 10_000
 #: The rank's cells without sequence number and beat of the side cell, which change all the time.
 _BEFORE_BEAT = slice(0, progress_page.SIDE_AT)
@@ -59,17 +69,31 @@ def _sealed_file(name: str, body: bytes | bytearray) -> int:
     return descriptor
 
 
+def _open_files(pid: int) -> dict[str, str]:
+    """Return the link of each open file of a process -> the file's name."""
+    found = {}
+    for number in list_folder(f"/proc/{pid}/fd")[:DESCRIPTORS_MAX]:
+        with contextlib.suppress(OSError):
+            found[f"/proc/{pid}/fd/{number}"] = os.readlink(f"/proc/{pid}/fd/{number}")
+    return found
+
+
+def open_gpus(pid: int) -> tuple[str, ...] | None:
+    """Return the GPUs that a process has open, which its scheduler has allowed; None: unknown."""
+    names = set(_open_files(pid).values())
+    gpus = (name for name in names if re.fullmatch(r"/dev/nvidia\d{1,3}", name))
+    return tuple(sorted(gpus)) if names else None
+
+
 def _find_progress_page(pid: int, like: int) -> int | None:
     """Open a process's progress page from an earlier agent. `like`: a memfd of the same name.
 
     The process can put any file behind its descriptors at any moment, also one that hangs.
     """
     wanted = _name_and_mount(like)
-    for number in list_folder(f"/proc/{pid}/fd")[:DESCRIPTORS_MAX]:
+    for link in (link for link, name in _open_files(pid).items() if name == wanted[0]):
         with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
-            if os.readlink(f"/proc/{pid}/fd/{number}") != wanted[0]:
-                continue
-            held = os.open(f"/proc/{pid}/fd/{number}", os.O_PATH | os.O_CLOEXEC)
+            held = os.open(link, os.O_PATH | os.O_CLOEXEC)
             opened.callback(os.close, held)
             if _name_and_mount(held) != wanted or os.fstat(held).st_uid != os.geteuid():
                 continue
@@ -100,6 +124,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         pid, uid, gid: from the kernel.
         start_ticks: when the process started, in clock ticks since boot.
+        open_gpus: the device files of GPUs that it had open at its `hello`; None: unknown.
         shared_folders: those that the rank can write to and that are the same for the agent.
         partner, second_partner: `address:port` of the nodes that the hello names; empty: none.
         previous_key: the `copies_key` of the attempt whose copies it has inherited.
@@ -135,6 +160,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     gid: int = 0
     boot: str = ""
     start_ticks: int = msgspec.field(default=0, name="born")
+    open_gpus: tuple[str, ...] | None = None
 
     @property
     def key(self) -> tuple[str, str, int]:
@@ -175,6 +201,39 @@ def described_ranks(folder: Path, job: str | None = None) -> dict[ConnectedRank,
             if job in (None, rank.job):
                 found[rank] = path.with_suffix(".copy")
     return found
+
+
+def user_share(
+    rank: ConnectedRank, slots: Path, partner: Path | None, partner_bytes: int | None = None
+) -> UserShare | None:
+    """Return what the copies of a rank's user need on this node, and may take; None: all.
+
+    That is half of the budget, and of the other half the share of the GPUs that the user has.
+
+    Args:
+        slots, partner: the folders of this node's copies, and of those kept for other nodes.
+        partner_bytes: what is to be kept for the rank, which runs elsewhere; None: it starts here.
+    """
+    if rank.uid in (0, os.getuid()):
+        return None
+    own, kept = (
+        {other: path for other, path in found.items() if other.uid == rank.uid}
+        for found in (described_ranks(slots), described_ranks(partner) if partner else {})
+    )
+    need = use_of(path.with_suffix(end) for path in own.values() for end in (".copy", ".previous"))
+    need_bytes = need.size_bytes
+    ranks = {other.key: other for other in own}
+    if partner_bytes is None:
+        ranks[rank.key] = rank
+        need_bytes += area.area_bytes(rank.copy_bytes)
+    claimed = sum(other.claim[1] for other in ranks.values())
+    need_bytes += max(claimed, use_of(kept.values()).size_bytes + (partner_bytes or 0))
+    if not (count := len(list_folder(GPUS_FOLDER))):
+        return UserShare(need_bytes, USER_PART)
+    if any(other.open_gpus is None for other in ranks.values()):
+        return None
+    gpus = {gpu for other in ranks.values() for gpu in other.open_gpus or ()}
+    return UserShare(need_bytes, (1 + len(gpus) / count) / 2)
 
 
 class Slot:
@@ -674,7 +733,8 @@ class NodeSlots:
         use = MemoryUse(self.size_bytes() + kept.size_bytes, pending + kept.pending_bytes)
         claims = (each.claim for each in (*others, *admitted, *coming))
         more_bytes = len(coming) * size_bytes + unused_claims(claims, areas)
-        return why_over_budget(more_bytes, use, free_bytes(), self._budget_bytes)
+        user = user_share(rank, self._folder, self._partner_folder)
+        return why_over_budget(more_bytes, use, free_bytes(), self._budget_bytes, user)
 
     def _reserve(self, slot: Slot, done: Callable[[Slot | None, str], None]) -> None:
         try:

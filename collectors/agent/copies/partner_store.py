@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from collectors.agent.base.slots import SLOTS_MAX, ConnectedRank, described_ranks
+from collectors.agent.base.slots import SLOTS_MAX, ConnectedRank, described_ranks, user_share
 from collectors.agent.copies.partner import NO_ROOM_FILE, PartnerSettings, kept_bytes
 from collectors.agent.copies.partner_messages import PIECE_BYTES
 from collectors.runtime.files import replace_file
@@ -156,21 +156,23 @@ class CopyStore:
         first = rank.slot - rank.slot % count
         others = {self.path(rank.job, slot) for slot in range(first, first + count)} - {path}
         missing = 1 + sum(not other.exists() for other in others)
-        if why := self._why_over_budget(missing * size - use_of([path]).size_bytes, rank.job):
+        if why := self._why_over_budget(missing * size - use_of([path]).size_bytes, rank):
             return why
         own = self._bytes_of(sender, without=path) + size
         if sender and own > SENDER_PART * free.f_blocks * free.f_frsize:
             return f"{sender} has used its part of {self._folder}"
         return ""
 
-    def _why_over_budget(self, more_bytes: int, job: str = "") -> str:
-        """Judge memory that is taken from the claim of `job`, and leaves all other claims whole."""
+    def _why_over_budget(self, more_bytes: int, rank: ConnectedRank | None = None) -> str:
+        """Judge memory that is taken from the claim of a rank's job, and from no other claim."""
+        job = rank.job if rank else ""
+        user = user_share(rank, self._slots, self._folder, more_bytes) if rank else None
         own = (*self._slots.glob("*.copy"), *self._slots.glob("*.previous"))
         kept = list(self._folder.glob("*.copy"))
         use = use_of({*own, *kept})
-        claims = (rank.claim for rank in described_ranks(self._slots) if rank.job != job)
+        claims = (other.claim for other in described_ranks(self._slots) if other.job != job)
         more_bytes += unused_claims(claims, kept)
-        return why_over_budget(more_bytes, use, free_bytes(), self._budget_bytes)
+        return why_over_budget(more_bytes, use, free_bytes(), self._budget_bytes, user)
 
     def _bytes_of(self, sender: str, without: Path) -> int:
         total = 0

@@ -4,6 +4,9 @@ The first user whose process is known under a key owns it: a launcher on the soc
 the collector `processes` has found. Another user takes part only from within such a rank, as where
 a container's entry point gives up root before it starts the trainer. The key is free again when
 all its processes have ended: at once if the job was over, else after the time that a restart takes.
+
+A process that gives the id of another Slurm job than its own is a guest. It holds the key only
+until that job arrives, and witnesses let it only join a job of its user.
 """
 
 import contextlib
@@ -42,6 +45,7 @@ class _Owner(msgspec.Struct):
         ranks: those of them that are ranks.
         seen_t: when one of them was last seen alive, monotonic seconds.
         is_over: the job's last exit was a success, or was asked for.
+        is_guest: the first of them ran in another Slurm job than the key names.
     """
 
     users: list[int]
@@ -49,6 +53,7 @@ class _Owner(msgspec.Struct):
     processes: dict[int, int] = {}
     ranks: set[int] = set()
     is_over: bool = False
+    is_guest: bool = False
 
 
 class _Stored(msgspec.Struct):
@@ -103,12 +108,21 @@ class JobOwners:
             pid = process_parent(pid)
         return False
 
-    def add(self, job: str, uid: int, pid: int, *, is_rank: bool) -> None:
+    def is_guest(self, job: str) -> bool:
+        """Return whether a key is held by a guest."""
+        owner = self._jobs.get(_bounded(job))
+        return owner is not None and owner.is_guest
+
+    def remove(self, job: str) -> None:
+        """Free a key at once."""
+        del self._jobs[_bounded(job)]
+
+    def add(self, job: str, uid: int, pid: int, *, is_rank: bool, is_guest: bool = False) -> None:
         """Note a process that acts for a job, and whose user may do so."""
         name = _bounded(job)
         if (owner := self._jobs.get(name)) is None:
             self._make_room()
-            owner = self._jobs[name] = _Owner([], self._monotonic())
+            owner = self._jobs[name] = _Owner([], self._monotonic(), is_guest=is_guest)
         elif uid in owner.users and pid in owner.processes:
             return
         if uid not in owner.users:

@@ -19,12 +19,10 @@ import msgspec
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank
 from collectors.agent.jobs.allowed_users import AllowedUsers
-from collectors.runtime.pidfd import process_start_ticks
+from collectors.runtime.pidfd import process_start_ticks, process_state
+from collectors.runtime.slurm_jobs import slurm_job_of
 from outrider.base.errors import InputError
-from outrider.base.system.nesting import (
-    check_depth,
-    load_json,
-)
+from outrider.base.system.nesting import check_depth, load_json
 from outrider.base.token_bucket import TokenBucket
 from outrider.model.job_keys import job_key, may_be_same
 from outrider.model.timeout_order import SiteTimeouts
@@ -81,6 +79,8 @@ RANK_KINDS = frozenset(
     kind for kind, layer in KINDS.items() if layer in ("communication", "application")
 )
 
+type _AboutJob = ConnectedRank | LauncherHello | ExitReport | RestartReport | JobDescription
+
 _MOUNT_DEPTH_MAX = 16
 _OCTAL = re.compile(r"\\([0-7]{3})")
 _PEER = struct.Struct("3i")
@@ -99,7 +99,7 @@ class ConnectionHandler(Protocol):
 
     def may_use_job(self, job: str, uid: int, pid: int) -> bool: ...
 
-    def claim_job(self, job: str, uid: int, pid: int) -> bool: ...
+    def claim_job(self, job: str, uid: int, pid: int, slurm_job: str) -> bool: ...
 
     def former_rank(self, job: str) -> int | None: ...
 
@@ -159,6 +159,16 @@ def _parse_mounts(text: str) -> dict[Path, tuple[Path, bool]]:
     return mounts
 
 
+def _has_ended(pid: int) -> bool:
+    """Return whether a process is gone. One in another namespace has the pid 0, and is not."""
+    try:
+        with contextlib.suppress(PermissionError):
+            os.kill(pid, 0)
+    except ProcessLookupError:
+        return True
+    return process_state(pid) == "Z"
+
+
 def _event_bucket(connections: int = 1) -> TokenBucket:
     """Return the limit for the events of so many connections together."""
     return TokenBucket(
@@ -215,6 +225,7 @@ class Connection:
         self._limits = server.limits_of(self.uid)
         # Now, and not at the `hello`: a client could wait until another process has its pid.
         self._shared_folders = shared_folders(self.pid)
+        self._slurm_job = slurm_job_of(self.pid)
 
     def reply(self, line: bytes, descriptors: Sequence[int] = ()) -> None:
         """Send one line. Disconnects a client that does not read: replies are short and few."""
@@ -299,8 +310,7 @@ class Connection:
 
     def _on_rank_hello(self, hello: RankHello) -> None:
         check_bounds(hello)
-        rank = msgspec.convert(rank_messages.sent_fields(hello), ConnectedRank)
-        self._check_job(hello.job, hello.launch)
+        rank = self._checked(msgspec.convert(rank_messages.sent_fields(hello), ConnectedRank))
         self.role = "rank"
         self.rank = msgspec.structs.replace(
             rank, shared_folders=self._shared_folders, pid=self.pid, uid=self.uid, gid=self.gid
@@ -310,8 +320,7 @@ class Connection:
     def _on_stack_hello(self, hello: StackHello) -> None:
         check_bounds(hello)
         if hello.job and hello.rank is not None:
-            self._check_job(hello.job, hello.launch)
-            self.rank = ConnectedRank(
+            rank = ConnectedRank(
                 job=hello.job,
                 slot=hello.rank,
                 rank=hello.rank,
@@ -322,6 +331,7 @@ class Connection:
                 gid=self.gid,
                 start_ticks=process_start_ticks(self.pid),
             )
+            self.rank = self._checked(rank)
         self.role = "stack"
 
     def _on_launcher_hello(self, hello: LauncherHello) -> None:
@@ -340,7 +350,7 @@ class Connection:
         if hello.job and (hello.launch or not hello.secrets):
             # Claim the job now, also on a spare. If another user has it, later lines are refused.
             with contextlib.suppress(ValueError):
-                self._check_job(hello.job, hello.launch)
+                self._checked(hello)
             answer.former_rank = server.handler.former_rank(hello.job)
         if hello.job and server.timeouts is not None:
             answer.timeouts = server.timeouts(hello.job, self.uid, hello.owner)
@@ -359,22 +369,22 @@ class Connection:
                 if event.kind not in RANK_KINDS:
                     raise ValueError(f"a rank cannot send {event.kind!r}")
                 # Another user's job of this name may have started since the `hello`.
-                self._check_job(self.rank.job, self.rank.launch)
+                self._checked(self.rank)
                 if self._within_rate(self._rate, self._limits.ranks):
                     handler.on_rank_event(self.rank, event)
             case ("launcher", ClientLine(exit=ExitReport() as report)):
-                self._check_job(report.job, report.launch)
+                report = self._checked(report)
                 if self._within_rate(self._limits.launchers):
                     handler.on_exit_report(report, self.uid)
             case ("launcher", ClientLine(restarted=RestartReport() as restart)):
-                self._check_job(restart.job, restart.launch)
+                restart = self._checked(restart)
                 if self._within_rate(self._limits.launchers):
                     handler.on_restart_report(restart, self.uid)
             case ("launcher", ClientLine(preflight=PreflightReport() as preflight)):
                 if self._within_rate(self._limits.launchers):
                     handler.on_preflight(preflight, self.uid)
             case ("launcher", ClientLine(job=JobDescription() as job)):
-                self._check_job(job.job, job.launch)
+                job = self._checked(job)
                 self.job = job_key(job.job, job.launch)
                 if self._within_rate(self._limits.launchers):
                     handler.on_job_description(job, self.uid)
@@ -382,19 +392,25 @@ class Connection:
                 return False
         return True
 
-    def _check_job(self, job: str, launch: str | None) -> None:
-        """Raise ValueError unless this client may send messages about a job."""
+    def _checked[Message: _AboutJob](self, message: Message) -> Message:
+        """Return a message with an id, if Slurm has one. Raises ValueError if it is refused."""
+        if self._slurm_job and not message.launch:
+            message = msgspec.structs.replace(message, launch=self._slurm_job)
+        job = message.job
         if len(job) > NAME_CHARS_MAX:
             raise ValueError(f"a job's name has at most {NAME_CHARS_MAX} characters")
-        key = job_key(job, launch)
+        key = job_key(job, message.launch)
         self._limits.use_name(key, self._server.loop.clock.monotonic())
         # Root in a container is a user like any other.
         owns_node = self.uid in (0, os.getuid()) and "/" in self._shared_folders
         handler = self._server.handler
-        # A rank keeps its job by its slot, which it may not get.
-        check = handler.claim_job if self.role == "launcher" else handler.may_use_job
-        if not check(key, self.uid, self.pid) and not owns_node:
+        if self.role == "launcher" or self._slurm_job:
+            is_allowed = handler.claim_job(key, self.uid, self.pid, self._slurm_job)
+        else:  # a rank keeps its job by its slot, which it may not get
+            is_allowed = handler.may_use_job(key, self.uid, self.pid)
+        if not (is_allowed or owns_node):
             raise ValueError(f"ranks of another user run as job {job!r} on this node")
+        return message
 
     def _within_rate(self, *buckets: TokenBucket) -> bool:
         now = self._server.loop.clock.monotonic()
@@ -555,6 +571,9 @@ class LocalSocketServer:
             self._refuse(channel, Rejection(error=reason))
             return
         connection = Connection(self, channel, peer)
+        if _has_ended(connection.pid):  # its child could deny the mounts and the job that it had
+            self._refuse(channel, Rejection(error="the process that connected has ended"))
+            return
         self._connections.add(connection)
         self.loop.watch(connection, connection.read)
 

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from collectors.agent.base.loop import EventLoop
-from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot, of_newest_start
+from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot, of_newest_start, open_gpus
 from collectors.agent.copies.copy_owner import CopyOwner
 from collectors.agent.copies.partner import PartnerCopies
 from collectors.agent.jobs.job_owners import RESTART_SECONDS, JobOwners
@@ -24,8 +24,9 @@ from collectors.agent.jobs.local_socket import Connection
 from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
+from collectors.runtime.slurm_jobs import is_guest
 from collectors.runtime.types import ChangeFilter, LocalRank
-from outrider.model.job_keys import job_key, may_be_same
+from outrider.model.job_keys import id_of, job_id_of, job_key, may_be_same
 from outrider.protocol.cells import METRICS, SAVING_COSTS, Command, SideCell, TrainerCell
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.protocol.local_socket.launcher import (
@@ -529,10 +530,21 @@ class RankManager:
         ranks = of_newest_start([slot.rank for slot in self.table if slot.rank.job == job])
         return min((rank.slot for rank in ranks), default=None)
 
-    def claim_job(self, job: str, uid: int, pid: int, *, is_rank: bool = False) -> bool:
-        """Check `may_use_job`, and reserve the job for that user while the process lives."""
+    def claim_job(
+        self, job: str, uid: int, pid: int, slurm_job: str = "", *, is_rank: bool = False
+    ) -> bool:
+        """Check `may_use_job`, and reserve the job for that user while the process lives.
+
+        A process of the Slurm job that the key names takes the key from a guest.
+        """
+        launch = id_of(job)
+        if slurm_job and slurm_job == job_id_of(launch) and self._owners.is_guest(job):
+            self._owners.remove(job)
+            for slot in self.table:
+                if slot.rank.job_key == job and slot.rank.uid != uid:
+                    self.table.drop(slot, wait=False)
         if is_allowed := self.may_use_job(job, uid, pid):
-            self._owners.add(job, uid, pid, is_rank=is_rank)
+            self._owners.add(job, uid, pid, is_rank=is_rank, is_guest=is_guest(launch, slurm_job))
         return is_allowed
 
     def on_collector_signal(self, signal: Signal) -> bool:
@@ -554,6 +566,7 @@ class RankManager:
             rank,
             boot=self._boot,
             start_ticks=process_start_ticks(rank.pid),
+            open_gpus=open_gpus(rank.pid),
             partner=self._partner.resolve(rank.partner),
             second_partner=self._partner.resolve(second),
             partner_nodes=min(rank.partner_nodes, most),
@@ -748,6 +761,10 @@ class RankManager:
     def _on_exit(self, slot: Slot, descriptor: int | None) -> None:
         if slot in self.table:
             self._report_progress(slot)  # the last step is reported before the exit
+        elif not self.may_use_job(slot.rank.job_key, slot.rank.uid):  # it was a guest
+            if descriptor is not None:
+                os.close(descriptor)
+            return
         slot.ended = True
         slot.ended_t = self._loop.clock.monotonic()
         self._on_change()

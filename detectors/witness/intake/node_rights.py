@@ -12,7 +12,8 @@ other nodes counts only where they agree:
 
 An honest agent passes on what its users report, and cannot determine who owns a job on other nodes.
 So a node on which another user has a job's key neither joins that job, nor describes one with its
-nodes. Only this rule also holds for agents with the token that all nodes share.
+nodes. Only this rule also holds for agents with the token that all nodes share. A guest, which runs
+in another Slurm job than it says, can only join a job that its user has elsewhere.
 
 No I/O; time is an argument.
 """
@@ -170,7 +171,10 @@ class NodeRights:
         elif not self._make_room(node, job, report.data.get("user") or 0, now):
             self.refused["too_many_jobs"] += 1
         else:
+            before = self._reports.get(job, _NO_REPORTS).get(node)
             new = self._note(node, report, now)
+            if before is not None and before.is_guest and before.user != new.user:
+                self._waiting.get(job, {}).pop(node, None)
             waiting = self._queue(job, node)
             # Few nodes describe a large job, so the reports of their ranks must not displace that.
             waiting.reports = [
@@ -391,6 +395,9 @@ class NodeRights:
         reports = self._reports.get(key, _NO_REPORTS)
         if node not in reports:
             return False  # the node has reported many other jobs since
+        user = report.user
+        if report.is_guest and self._user_of(key) != user and not reports.has_host(user):
+            return False
         members = self._members(key)
         assigned = self.assigned.get(key, ()) if members else ()
         if node not in members and self._is_foreign_user(key, report.user):

@@ -1,0 +1,133 @@
+"""A Slurm job's id belongs to the processes in its cgroup, whoever has given it first."""
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.slots import NodeSlots
+from collectors.agent.jobs import local_socket
+from collectors.agent.jobs.job_owners import JobOwners
+from collectors.agent.jobs.local_socket import Connection, LocalSocketServer
+from collectors.agent.jobs.ranks import RankManager
+from collectors.processes import RankProcess, of_first_user
+from collectors.runtime.slurm_jobs import is_guest, slurm_job_of
+from outrider.signals import Signal
+
+OWNER = 65533
+OTHER = 65534
+
+
+@pytest.mark.parametrize(
+    ("cgroups", "job"),
+    [
+        ("0::/system.slice/slurmstepd.scope/job_42/step_0/user/task_1\n", "42"),
+        ("0::/system.slice/gpu1_slurmstepd.scope/job_42/step_batch/user/task_0\n", "42"),
+        ("5:pids:/system.slice/slurmd.service\n4:freezer:/slurm/uid_1000/job_42/step_0\n", "42"),
+        ("0::/user.slice/user-1000.slice/system.slice/slurmstepd.scope/job_42/step_0\n", ""),
+        ("0::/\n", ""),
+    ],
+)
+def test_only_slurms_own_groups_name_a_job(tmp_path: Path, cgroups: str, job: str) -> None:
+    (tmp_path / "7").mkdir()
+    (tmp_path / "7/cgroup").write_text(cgroups)
+    assert (slurm_job_of(7, tmp_path), slurm_job_of(8, tmp_path)) == (job, "")
+
+
+def test_only_an_id_that_slurm_can_give_to_another_job_makes_a_guest() -> None:
+    ids = ["42", "42.task3", "41", "41.task3", "run-7", "1767225600"]
+    assert [launch for launch in ids if is_guest(launch, "42")] == ["41", "41.task3"]
+    assert not is_guest("41", "")
+
+
+def test_a_plain_job_takes_its_key_from_a_guest_that_was_there_first() -> None:
+    guest = RankProcess("j", 0, pid=10, start_ticks=5, user=OTHER, launch="42")
+    own = RankProcess("j", 0, pid=20, start_ticks=9, user=OWNER, launch="42")
+    assert of_first_user([guest, own], {guest.root}, {"j@42": [OTHER]}, {guest.root}) == [own]
+
+
+class Node:
+    """An agent's socket and ranks, whose clients have any user and Slurm job."""
+
+    def __init__(self, folder: Path, resources: contextlib.ExitStack) -> None:
+        self.loop = EventLoop(pytest.fail)
+        resources.callback(self.loop.close)
+        self.signals: list[Signal] = []
+        self.owners = JobOwners("b", self.loop.clock.monotonic)
+        self.table = NodeSlots(folder, "b")
+        resources.callback(lambda: [self.table.drop(slot) for slot in self.table])
+        ranks = RankManager(
+            loop=self.loop,
+            node="n1",
+            boot="b",
+            table=self.table,
+            emit=self.signals.append,
+            step_seconds=0.0,
+            launchers=int,
+            partner=Mock(partners=1, resolve=str),
+            on_change=Mock(),
+            owners=self.owners,
+        )
+        self.server = LocalSocketServer(self.loop, folder / "s", "n1", (), ranks)
+        resources.callback(self.server.close)
+        self._resources = resources
+
+    def send(self, user: int, slurm_job: str, *lines: dict[str, Any]) -> bool:
+        """Send lines on a new connection, and return whether all were accepted."""
+        client, channel = map(self._resources.enter_context, socket.socketpair())
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(local_socket, "slurm_job_of", lambda _: slurm_job)
+            connection = Connection(self.server, channel, (os.getpid(), user, user))
+        before = self.server.bad_lines
+        client.sendall("".join(f"{json.dumps(line)}\n" for line in lines).encode())
+        connection.read()
+        return self.server.bad_lines == before
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    with contextlib.ExitStack() as resources:
+        yield Node(tmp_path, resources)
+
+
+def as_rank(**launch: str) -> list[dict[str, Any]]:
+    return [{"hello": "rank", "job": "j", "slot": 0, "rank": 0, **launch}]
+
+
+def as_launcher(**launch: str) -> list[dict[str, Any]]:
+    job = {"job": "j", "attempt": 1, "slots": [["n1", 0]], "launcher": True, **launch}
+    return [{"hello": "launcher"}, {"job": job}]
+
+
+@pytest.mark.parametrize("first", [as_rank, as_launcher])
+@pytest.mark.parametrize("second", [as_rank, as_launcher])
+def test_a_job_takes_its_key_from_a_guest_that_was_there_first(node: Node, first, second) -> None:
+    assert node.send(OTHER, "41", *first(launch="42")) and node.owners.is_guest("j@42")
+    assert node.send(OWNER, "42", *second(launch="42")) and not node.owners.is_guest("j@42")
+    assert not node.send(OTHER, "41", *first(launch="42"))
+    assert OTHER not in {slot.rank.uid for slot in node.table}
+
+
+@pytest.mark.parametrize("lines", [as_rank, as_launcher])
+def test_a_job_without_an_id_gets_slurms_and_leaves_its_name_free(node: Node, lines) -> None:
+    assert node.send(OTHER, "41", *lines()) and node.send(OWNER, "42", *lines())
+    assert node.owners.refresh() == {"j@41": [OTHER], "j@42": [OWNER]}
+    launches = [slot.rank.launch for slot in node.table]
+    assert (launches or [signal.data["launch"] for signal in node.signals]) == ["41", "42"]
+
+
+def test_a_connection_whose_process_has_ended_is_refused(node: Node, tmp_path: Path) -> None:
+    script = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"
+    subprocess.run([sys.executable, "-S", "-c", script, tmp_path / "s"], check=True)
+    node.loop.post(node.loop.stop)
+    node.loop.run()
+    assert node.server.refused == 1
