@@ -3,6 +3,7 @@
 import contextlib
 import json
 import socket
+import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, Self
@@ -31,14 +32,19 @@ class SiteClient:
     Args:
         token: for questions and commands.
         timeout_seconds: of each request but a command.
+        trust: for TLS; None: that of the members.
     """
 
     def __init__(
-        self, members: Iterable[Member], token: str = "", timeout_seconds: float = 300.0
+        self,
+        members: Iterable[Member],
+        token: str = "",
+        timeout_seconds: float = 300.0,
+        trust: ssl.SSLContext | None = None,
     ) -> None:
         self.members = {member.name: member for member in members}
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        trust = next((member.trust() for member in self.members.values()), None)
+        trust = trust or next((member.trust() for member in self.members.values()), None)
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=trust or True),
             timeout=aiohttp.ClientTimeout(total=timeout_seconds),

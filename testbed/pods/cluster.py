@@ -6,10 +6,15 @@ import json
 import os
 import subprocess
 
+import msgspec
+
 from drills.harness.disk import Disk, mount_memory, unmount
 from drills.harness.processes import DrillError, until
+from drills.harness.site_client import SiteClient
 from drills.harness.training.campaign_cluster import CampaignCluster
+from drills.harness.training.cluster import ANSWER_SECONDS
 from drills.job.options import JobOptions
+from outrider.base.system.tls import verifying_context
 from testbed.pods.control_plane import CLUSTER_UP_SECONDS
 from testbed.pods.manifests import RELEASE, WITNESS_USER, chart_values, site_objects
 from testbed.pods.needs import CHART
@@ -51,7 +56,6 @@ class PodCluster(CampaignCluster):
             mount_memory(site.cluster_folder())
         except OSError, subprocess.SubprocessError:
             raise DrillError("a file system in memory cannot be mounted") from None
-        await self.monitoring.start(site.config_path())
         await self.scheduler.start()
         nodes = (*self.nodes.values(), self._control)
         for node in nodes:
@@ -60,6 +64,7 @@ class PodCluster(CampaignCluster):
         for node in nodes:
             await node.start_agent()
         await self._install_chart()
+        await self.monitoring.start(site.config_path(), site.secret("ca.pem"))
         self._open_session()
         await until(self.client.is_up, "the witnesses are not up", CLUSTER_UP_SECONDS)
         for node in self.nodes.values():
@@ -80,8 +85,18 @@ class PodCluster(CampaignCluster):
             given=json.dumps(chart_values(site)),
         )
         secret = await kubernetes.get(f"/api/v1/namespaces/{RELEASE}/secrets/{RELEASE}")
-        for name in ("operator", "viewer"):
+        for name in ("operator", "viewer", "ca.pem"):
             site.secret(name).write_bytes(base64.b64decode(secret["data"][name]))
+
+    def _open_session(self, timeout_seconds: float | None = None) -> None:
+        trust = verifying_context(str(self.site.secret("ca.pem")))
+        trust.check_hostname = False  # the chart does not know the campaign's address
+        members = [
+            msgspec.structs.replace(member, tls_cert="witness.pem", tls_key="witness.pem")
+            for member in self.site.members({})
+        ]
+        token = self.site.secret("operator").read_text().strip()
+        self._client = SiteClient(members, token, timeout_seconds or ANSWER_SECONDS, trust)
 
     def service_pid(self, name: str) -> int:
         for pid in self._control.pids(name):

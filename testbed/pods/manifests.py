@@ -56,7 +56,6 @@ def chart_values(site: PodSite) -> JsonObject:
         "witness": {"nodeSelector": {GPU_LABEL: "false"}},
         "agent": {"copiesGiB": 1, "mounts": [str(site.snapshots())]},
         "jobs": {"namespaces": [TRAINING]},
-        "tls": {"enabled": False},  # the campaign reaches witnesses at an address of its own
         "ownSecrets": ["drill"],
         "config": collectors + rules,
     }

@@ -54,15 +54,16 @@ class Monitoring:
         self._tasks: list[asyncio.Task[None]] = []
         self._pager = contextlib.AsyncExitStack()
 
-    async def start(self, config: Path) -> None:
-        """Start the pager and all servers that are installed.
+    async def start(self, config: Path, ca_file: Path | None = None) -> None:
+        """Start the pager and all servers that are installed. `ca_file`: the witnesses use TLS.
 
         Raises:
             DrillError: one does not start.
         """
         self._folder.mkdir(exist_ok=True)
         await asyncio.to_thread(write_rule_files, str(self._folder), config)
-        (self._folder / "prometheus.yml").write_text(dump(self._prometheus(), "For the campaign."))
+        settings = dump(self._prometheus(ca_file), "For the campaign.")
+        (self._folder / "prometheus.yml").write_text(settings)
         pager = receiving(self._receive, self._host, self._ports["pager"])
         await self._pager.enter_async_context(pager)
         for server in PROGRAMS:
@@ -120,7 +121,8 @@ class Monitoring:
                 await asyncio.sleep(0.05)
         raise DrillError(f"{server} does not start; see {self._folder / server}.log")
 
-    def _prometheus(self) -> dict[str, object]:
+    def _prometheus(self, ca_file: Path | None) -> dict[str, object]:
+        trust = {"ca_file": str(ca_file), "server_name": "localhost"}
         alertmanager = f"{self._host}:{self._ports['alertmanager']}"
         return {
             "global": {"scrape_interval": "5s", "evaluation_interval": "5s"},
@@ -134,6 +136,7 @@ class Monitoring:
                     "honor_labels": True,
                     "authorization": {"credentials_file": str(self._token)},
                     "static_configs": [{"targets": self._targets}],
+                    **({"scheme": "https", "tls_config": trust} if ca_file else {}),
                 }
             ],
         }
