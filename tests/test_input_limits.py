@@ -17,7 +17,8 @@ from collectors.agent.base.loop import EventLoop
 from collectors.agent.jobs import local_socket
 from collectors.agent.jobs.local_socket import LINE_BYTES_MAX, LocalSocketServer
 from detectors.witness.api.server import SMALL_BYTES_MAX, Refusal, small_body
-from detectors.witness.intake.job_descriptions import TEXT_CHARS_MAX, WORLD_MAX, BatchDecoder
+from detectors.witness.intake.job_descriptions import TEXT_CHARS_MAX, BatchDecoder
+from outrider.base.rank_environment import WORLD_MAX
 from outrider.signals import NAME_CHARS_MAX, Signal, encode_batch
 
 CAPPED = """
@@ -54,6 +55,10 @@ def test_a_site_file_with_long_dotted_keys(tmp_path: Path, form: str, part: str)
     [
         pytest.param("j" * 1_200_000, {}, NAME_CHARS_MAX, id="name"),
         pytest.param("j", {"launch": "7" * 2000}, NAME_CHARS_MAX, id="launch"),
+        pytest.param("j", {"slots": [["n" * 5000, 0]]}, NAME_CHARS_MAX, id="node"),
+        pytest.param("j", {"spares": ["n" * 2000]}, NAME_CHARS_MAX, id="spare"),
+        pytest.param("j", {"owner": {"user": "u" * 2000}}, NAME_CHARS_MAX, id="owner"),
+        pytest.param("j", {"spares": ["n"] * 400_000}, WORLD_MAX, id="spares"),
         pytest.param("j", {"slots": [["n", 0]] * 400_000}, WORLD_MAX, id="slots"),
         pytest.param("j", {"nodes": [["n", 1000]] * 400}, WORLD_MAX, id="nodes"),
     ],

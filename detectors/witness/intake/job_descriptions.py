@@ -6,19 +6,16 @@ identity and need not check again.
 """
 
 from collections import deque
-from collections.abc import Sized
+from collections.abc import Iterator, Sized
 from functools import cached_property
 from typing import Annotated, Any, Final
 
 import msgspec
 
-from outrider.base.system.nesting import (
-    check_depth,
-)
+from outrider.base.rank_environment import WORLD_MAX
+from outrider.base.system.nesting import check_depth
 from outrider.signals import NAME_CHARS_MAX, Signal, SignalData, decode_batch
 
-#: Ranks of one job; a larger world size is a broken environment.
-WORLD_MAX: Final = 200_000
 #: Characters of a signal's text that are kept: an agent's, with its note that it was cut.
 TEXT_CHARS_MAX: Final = 4096
 #: A batch with fewer bytes is decoded at once: it has a description of some hundred ranks at most.
@@ -129,12 +126,26 @@ def _check_world(slots: object) -> None:
 def _within_limits(signal: Signal) -> Signal:
     """Return a signal with its text cut, which is still evidence. Raise for a name or its ranks."""
     _check_world(signal.data.get("slots"))
-    for name in (*msgspec.structs.astuple(signal), signal.data.get("launch")):
+    _check_world(signal.data.get("spares"))
+    names = _names_in(signal.data) if signal.kind == "job" else [signal.data.get("launch")]
+    for name in (*msgspec.structs.astuple(signal), *names):
         if type(name) is str and len(name) > NAME_CHARS_MAX and name is not signal.text:
             raise msgspec.ValidationError(f"a name has at most {NAME_CHARS_MAX} characters")
     if signal.text is not None and len(signal.text) > TEXT_CHARS_MAX:
         return msgspec.structs.replace(signal, text=signal.text[:TEXT_CHARS_MAX])
     return signal
+
+
+def _names_in(data: SignalData) -> Iterator[object]:
+    """Yield the keys and values of a job's description, its nodes, and those of its tables."""
+    for key, value in data.items():
+        yield from (key, value)
+        if isinstance(value, Slots):
+            yield max(value.nodes, key=len, default="")
+        elif isinstance(value, dict):
+            yield from (*value, *value.values())
+        elif key == "spares" and isinstance(value, list):
+            yield from value
 
 
 def _checked[Decoded](decoded: Decoded) -> Decoded:

@@ -14,7 +14,8 @@ import msgspec
 
 from detectors.core.cluster.job_state import RANK_SOURCES
 from detectors.core.cluster.table_quotas import eviction_candidates
-from detectors.witness.intake.job_descriptions import MEMBERS_MAX, WORLD_MAX, Slots
+from detectors.witness.intake.job_descriptions import MEMBERS_MAX, Slots
+from outrider.base.rank_environment import WORLD_MAX
 from outrider.model.fleet import Job
 from outrider.signals import JobPayload, Signal, reported_key, validate
 
