@@ -119,3 +119,17 @@ def test_says_what_is_still_missing(
     assert ("need etcd" in written) == ("etcd" in (here / "outrider.toml").read_text())
     for output in (written, run("check")):
         assert "add the `address` of n1" in output and "1 nodes" not in output
+
+
+def test_puts_ipv6_addresses_into_brackets(here: Path) -> None:
+    witnesses = ",".join(f"2001:db8::{n}" for n in (1, 2, 3))
+    run("init", "--nodes", "n1", "--gpus", "8", "--witnesses", witnesses)
+    found = {setting.key: setting.value for setting in settings(Path("outrider.toml"))}
+    assert found["ledger.endpoints"] == tuple(f"http://[2001:db8::{n}]:2379" for n in (1, 2, 3))
+
+
+@pytest.mark.parametrize("kind", ["hosts", "kubernetes"])
+def test_refuses_an_alertmanager_that_is_no_url(here: Path, kind: str) -> None:
+    with pytest.raises(InputError, match="--alertmanager: url must start with http"):
+        run("init", "--for", kind, "--nodes", "n1", "--gpus", "8", "--alertmanager", "alerts:9093")
+    assert not list(here.iterdir())

@@ -30,6 +30,7 @@ from outrider.cli.topology.discovered import DiscoveredSite, to_toml
 from outrider.cli.topology.sources import slurm
 from outrider.config.security import write_secret
 from outrider.config.site import read_config
+from outrider.config.targets import check_url
 from outrider.config.witness import HEARTBEAT_PORT, HTTP_PORT
 from outrider.model.fleet import Fleet
 
@@ -135,6 +136,11 @@ def init(
     path = out or Path(VALUES_FILE if chosen == "kubernetes" else DEFAULT_CONFIG)
     if path.exists():
         raise InputError("exists already: remove it, or choose another with --out", file=str(path))
+    try:
+        if alertmanager:
+            check_url(alertmanager)
+    except ValueError as error:
+        raise InputError(str(error), key="--alertmanager") from None
     if chosen == "kubernetes":
         _write(path, chart_values(name or "cluster", alertmanager or "", mode))
         click.echo(
@@ -254,7 +260,7 @@ def configuration(answers: Answers) -> str:
         ]
     lines += ["", "[ledger]"]
     if several:
-        endpoints = ", ".join(_text(f"http://{host}:2379") for host in members)
+        endpoints = ", ".join(_text(f"http://{_in_url(host)}:2379") for host in members)
         lines += [
             'backend = "etcd"  # one that only Outrider uses',
             f"endpoints = [{endpoints}]",
@@ -264,9 +270,8 @@ def configuration(answers: Answers) -> str:
         lines += [f"path = {_text(state / 'ledger.db')}"]
     if answers.folder:
         lines += ["", "[snapshots]", f"root = {_text(answers.folder / 'snapshots')}"]
-    host = f"[{members[0]}]" if ":" in members[0] else members[0]
     scheme = "https" if answers.has_tls else "http"
-    console = f"{scheme}://{host}:{HTTP_PORT}/console/#/incident/{{incident}}"
+    console = f"{scheme}://{_in_url(members[0])}:{HTTP_PORT}/console/#/incident/{{incident}}"
     lines += ["", "[alerts]", f"console_url = {_text(console)}  # as a browser reaches it"]
     if answers.alertmanager:
         urls = _text(answers.alertmanager)
@@ -319,6 +324,10 @@ def chart_values(name: str, alertmanager: str, mode: str = "observe") -> str:
             f"  urls = [{_text(alertmanager)}]",
         ]
     return "\n".join(lines) + "\n"
+
+
+def _in_url(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
 
 
 def _text(value: str | Path) -> str:
