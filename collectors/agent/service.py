@@ -52,7 +52,7 @@ from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, reported_key
-lazy from outrider.base.system.tls import ReloadingContext
+lazy from outrider.base.system.tls import ReloadingContext, certificate_metrics, server_context
 
 #: Where the agent listens if `[fleet]` gives no address for the node.
 LOOPBACK = "127.0.0.1"
@@ -490,8 +490,6 @@ class Agent:
 
 
 def _tls_families(listener: ReloadingContext | None) -> Iterable[MetricFamily]:
-    from outrider.base.system.tls import certificate_metrics
-
     for name, values, reading in certificate_metrics("agent", listener):
         labels = dict(zip(METRICS[name].labels, values, strict=True))
         yield metric_family(name, [(labels, reading)])
@@ -526,8 +524,6 @@ def _node_address(fleet: FleetSection, node: str) -> str:
 def _metrics_tls(section: AgentSection, log: AgentLog) -> ReloadingContext | None:
     if section.metrics_port == 0 or not section.metrics_tls_cert:
         return None
-    from outrider.base.system.tls import server_context
-
     return server_context(section.metrics_tls_cert, section.metrics_tls_key, log)
 
 

@@ -19,9 +19,17 @@ _ID_DIGITS_MAX: Final = 8
 
 
 def slurm_job_of(pid: int, proc: Path = Path("/proc")) -> str:
-    """Return the id of a process's Slurm job; empty: its cgroups name none."""
+    """Return the id of a process's Slurm job; empty: its cgroups name none.
+
+    A site that itself runs in a job, as a drill may, has ids of its own for what runs there.
+    """
+    found = _job_in(proc / str(pid))
+    return "" if found and found == _job_in(proc / "self") else found
+
+
+def _job_in(process: Path) -> str:
     try:
-        found = _JOB_GROUP.search((proc / str(pid) / "cgroup").read_text(errors="replace"))
+        found = _JOB_GROUP.search((process / "cgroup").read_text(errors="replace"))
     except OSError:
         return ""
     return found[1] if found else ""

@@ -599,7 +599,7 @@ def test_metrics_beyond_loopback_need_a_viewer_token(make_site: Callable[..., Si
     ("extra", "node", "message"),
     [
         ("", "n9", "no node 'n9'"),
-        ('metrics_address = "0.0.0.0"', "n1", "viewer_token_file"),
+        ('metrics_address = "0.0.0.0"', "n1", "metrics_token_file"),
         ("users = ['no-such-user']", "n1", "no user 'no-such-user'"),
     ],
 )

@@ -41,6 +41,8 @@ def test_only_slurms_own_groups_name_a_job(tmp_path: Path, cgroups: str, job: st
     (tmp_path / "7").mkdir()
     (tmp_path / "7/cgroup").write_text(cgroups)
     assert (slurm_job_of(7, tmp_path), slurm_job_of(8, tmp_path)) == (job, "")
+    (tmp_path / "self").symlink_to("7")
+    assert not slurm_job_of(7, tmp_path), "the agent runs in that job too"
 
 
 def test_only_an_id_that_slurm_can_give_to_another_job_makes_a_guest() -> None:

@@ -57,7 +57,8 @@ def test_each_id_has_its_own_owner_on_a_node(tmp_path):
     assert [restarted.users(job) for job in ("llm@7", "llm@8", "llm")] == [[1000], [], [1000]]
 
 
-def test_owners_of_format_1_keep_their_jobs(tmp_path):
-    stored = {"format": 1, "boot": "boot", "jobs": {"llm": {"users": [1000], "seen_t": 0}}}
+@pytest.mark.parametrize("number", [1, 2])
+def test_owners_of_earlier_formats_keep_their_jobs(tmp_path, number):
+    stored = {"format": number, "boot": "boot", "jobs": {"llm": {"users": [1000], "seen_t": 0}}}
     (tmp_path / "owners.json").write_text(json.dumps(stored))
     assert JobOwners("boot", lambda: 0.0, tmp_path / "owners.json").users("llm@7") == [1000]

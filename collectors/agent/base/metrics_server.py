@@ -1,4 +1,4 @@
-"""Serve the agent's `/metrics` endpoint: on loopback, or to clients with a viewer token."""
+"""Serve the agent's `/metrics` endpoint: on loopback, or to clients with a token."""
 
 import contextlib
 import http.server
@@ -32,7 +32,7 @@ class MetricsServer:
     Args:
         page: what to serve.
         address, port: where to listen.
-        tokens: viewer tokens; may be empty on loopback only.
+        tokens: those that read metrics; may be empty on loopback only.
         tls: certificate; None: plain HTTP.
 
     Raises:
@@ -49,7 +49,7 @@ class MetricsServer:
     ) -> None:
         if not tokens and not is_loopback(address):
             raise InputError(
-                f"is {address}, which is not loopback: set security.viewer_token_file",
+                f"is {address}, which is not loopback: set security.metrics_token_file",
                 key="agent.metrics_address",
             )
         try:
@@ -154,7 +154,7 @@ def _handler(
         def do_GET(self) -> None:
             given = self.headers.get("Authorization", "").encode("latin-1")
             if allowed and not any(compare_digest(given, token) for token in allowed):
-                self._reply(401, b"a viewer's token is needed\n", {"WWW-Authenticate": "Bearer"})
+                self._reply(401, b"a metrics token is needed\n", {"WWW-Authenticate": "Bearer"})
             elif self.path.partition("?")[0] != "/metrics":
                 self._reply(404, b"the page is /metrics\n", {})
             elif accepts_gzip(self.headers.get("Accept-Encoding", "")):

@@ -22,8 +22,8 @@ from collectors.runtime.pidfd import process_parent, process_start_ticks, proces
 from outrider.model.job_keys import id_of, job_key, may_be_same, name_of
 from outrider.protocol.wire import UNREADABLE
 
-#: Of the file that the next agent of this boot reads. Format 1 had no ids.
-FORMAT: Final = 2
+#: Of the file that the next agent of this boot reads. Format 1 had no ids, and 2 no guests.
+FORMAT: Final = 3
 #: How long a job that has failed keeps its name without a process, seconds.
 RESTART_SECONDS: Final = 600.0
 #: Beyond so many names, the user who has most loses the oldest.
