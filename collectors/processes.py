@@ -653,7 +653,7 @@ class Processes(Collector):
             if owner := owner_of(environment):
                 data["owner"] = owner
             placements = _rank_placement(self.context.node, environment, sorted(current.items()))
-            if placements and self._changes.is_due(job, (attempt, placements), now):
+            if placements and self._changes.is_due(job, (attempt, placements, data["user"]), now):
                 signals.append(
                     self.signal(now, "job", attempt, job=ranks[0].job, data=data | placements)
                 )

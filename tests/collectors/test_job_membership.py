@@ -119,6 +119,29 @@ def test_reports_local_members_and_world_size(
     assert job.data["synchronous"] is False and "slots" not in job.data
 
 
+def test_a_slurm_job_is_reported_after_guests_with_its_name_and_its_id(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proc = FakeProc(tmp_path)
+
+    def start(slurm_job: int, user: int, **launch: str) -> None:
+        cgroup = f"0::/system.slice/slurmstepd.scope/job_{slurm_job}/step_0\n"
+        proc.add(slurm_job, cgroup, OUTRIDER_JOB="j", RANK="0", WORLD_SIZE="1", **launch)
+        (tmp_path / f"{slurm_job}/status").write_text(f"Name:\tpython\nUid:\t{user}\t{user}\n")
+
+    start(40, 1001)
+    start(41, 1001, OUTRIDER_LAUNCH="42")
+    collector, jobs = read_jobs(tmp_path, monkeypatch)
+    start(42, 1000, OUTRIDER_LAUNCH="42")
+    monkeypatch.setattr(collector, "_is_ending", lambda _: False)
+    monkeypatch.setattr(collector._epoll, "unregister", lambda _: None, raising=False)
+    outcome = collector.read(120.0)
+    jobs += [signal for signal in outcome.signals if signal.kind == "job"]
+    reported = [(job.data["launch"], job.data["user"]) for job in jobs]
+    assert reported == [("40", 1001), ("42", 1001), ("42", 1000)]
+    assert [rank.slurm_job for rank in outcome.ranks] == ["40", "42"]
+
+
 def test_reports_all_slots_of_a_single_node_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

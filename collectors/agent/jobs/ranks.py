@@ -254,7 +254,8 @@ class MembershipReporter:
             for number, process in sorted(ranks.items())
             if process.gpu_uuid
         ]
-        value = (attempt, base, world, members, uuids)
+        user = next(iter(ranks.values())).uid
+        value = (attempt, base, world, members, uuids, user)
         if world < 1 or not self._changes.is_due((job, launch), value, now):
             return
         data: SignalData = {
@@ -263,7 +264,7 @@ class MembershipReporter:
             "members": members,
             "synchronous": False,
             "told_by": "rank",
-            "user": next(iter(ranks.values())).uid,
+            "user": user,
         }
         if base is not None:
             data["base"] = base
