@@ -51,6 +51,7 @@ from alerts.schedulers.kube_objects import (
     ATTEMPT,
     FENCE,
     INCIDENT,
+    JOB,
     VOLCANO_JOB,
     Owner,
     Owners,
@@ -352,6 +353,10 @@ class KubernetesScheduler(KubeNodes):
             yield Done(status="old_fence", note="a later order has restarted all pods")
         left = {item.from_ for item in order.replace}
         ended = set(nodes_before(order)) if _is_one_trial(order, owner) else left
+        beside = sum(pod["spec"].get("nodeName") in ended for pod in pods)
+        if order.only_if_running and order.placement is None and beside > len(nodes_before(order)):
+            reason = f"{owner.name} has {beside} pods there, and it is not known which was hit"
+            raise SchedulerError(reason, "not_supported", again=False)
         up_to = max(pod["metadata"]["creationTimestamp"] for pod in pods)
         if read_number(owner.annotations, REPLACED_FENCE, -1) == order.fence:
             up_to = owner.annotations[REPLACED_UP_TO]  # a new pod may have got the same node
@@ -664,8 +669,11 @@ def _keeps_other_pods(order: Data, chain: list[Owner], pods: list[JsonObject]) -
     placement = order.placement
     top = chain[-1]
     is_ending = top.annotations.get(STAGE) == "ending" or is_suspended(top.body)
-    can_go_on = (placement is not None and placement.has_launchers) or _is_one_trial(order, top)
-    return can_go_on and bool(pods) and not is_ending and can_replace_pods(chain, pods)
+    if not pods or is_ending:
+        return False
+    if _is_one_trial(order, top):
+        return top.group_kind == JOB
+    return placement is not None and placement.has_launchers and can_replace_pods(chain, pods)
 
 
 def _is_one_trial(order: Data, owner: Owner) -> bool:

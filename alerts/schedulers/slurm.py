@@ -363,6 +363,9 @@ class SlurmScheduler:
         async with self._releasing:  # an earlier order may have released the job since
             job = await self._api.job(job.job_id)
         _check_can_be_requeued(job)
+        if order.only_if_running and _is_held_by_others(job):
+            reason = f"job {job.job_id} is held in Slurm, and a requeue would undo that"
+            raise SchedulerError(reason, "suspended", again=False)
         requeue.before = job
         if done := await self._if_continued(requeue):
             return done
@@ -439,6 +442,10 @@ class SlurmScheduler:
             if done := self._if_superseded(job, requeue.order):
                 return done
             _check_can_be_requeued(job)
+            if requeue.order.only_if_running:  # tells this hold from a person's, after a crash too
+                ours = set(job.excluded) - _excluded_by_user(job)
+                mark = _comment(job, _Requeue(requeue.order, excluded=ours), "ending")
+                await self._api.update(f"JobId={job.reference}", f"Comment={mark}")
             requeue.has_held = True
             job = await self._hold(job)  # has no effect if the job has ended since it was read
         if "COMPLETING" not in job.states and job.states & {"PENDING", *ENDED}:
@@ -768,6 +775,11 @@ def _check_can_be_requeued(job: SlurmJob) -> None:
     if job_state(job.states) is None:
         reason = f"job {job.job_id} has the unknown state {'+'.join(sorted(job.states))}"
         raise SchedulerError(reason, "strange_answer", again=True)
+
+
+def _is_held_by_others(job: SlurmJob) -> bool:
+    is_ours = read_fence(job.comment) is not None and not _is_released(job)
+    return job.held and _is_requeued(job) and not (is_ours or _may_be_released(job))
 
 
 def _stays_failed(job: SlurmJob, order: Data) -> bool:

@@ -14,16 +14,21 @@ def find_successor(job: SlurmJob, others: Iterable[QueuedJob], decided_wall: flo
     """Return the id of a job of the same user that continues one since its fault.
 
     Slurm forgets a dependency or a singleton once it is satisfied, and keeps only the time of that.
-    One that still waits is no concern: it also waits for a job that is requeued.
+    One that still waits also waits for a job that is requeued. But if the job's script has
+    submitted it, the next attempt would submit a second one.
     """
     fault_wall = min(decided_wall, job.failed_wall or decided_wall) - RESUBMIT_SECONDS
     for other in others:
         is_sibling = job.array_task.partition("_")[0] == str(other.array_id)
-        if other.job_id == job.job_id or is_sibling or other.restarts or not other.eligible_wall:
+        if other.job_id == job.job_id or is_sibling or other.restarts:
             continue
         was_released = other.submit_wall < job.failed_wall <= other.eligible_wall
         is_alike = (other.name, other.folder) == (job.name, job.folder)
-        if was_released or (is_alike and other.submit_wall > max(fault_wall, job.start_wall)):
+        if other.eligible_wall:
+            is_submitted_by_it = other.submit_wall > max(fault_wall, job.start_wall)
+        else:
+            is_submitted_by_it = other.submit_wall >= job.start_wall
+        if was_released or (is_alike and is_submitted_by_it):
             return other.job_id
     return None
 

@@ -611,17 +611,24 @@ def _move_deadlines(
 def results(database: sqlite3.Connection, now: float) -> list[ActionResult]:
     """Return the outcomes that the council has not handled, oldest first."""
     found = database.execute(
-        "SELECT decision_id, target, state, error, detail FROM outbox WHERE told = 0"
+        "SELECT decision_id, incident, target, state, error, detail FROM outbox WHERE told = 0"
         " AND decision_id IN (SELECT decision_id FROM outbox WHERE told = 0 AND decision_id IN"
         " (SELECT decision_id FROM outbox WHERE told = 0"
         " AND (state IN ('done', 'dead') OR deadline <= ?1)) GROUP BY decision_id"
         " HAVING SUM(state IN ('done', 'dead')) = COUNT(*) OR MIN(deadline) <= ?1"
         " ORDER BY MIN(seq) LIMIT 500) ORDER BY seq",
         (now,),
-    )
+    ).fetchall()
     answers: dict[str, list[TargetAnswer]] = {}
-    for decision, target, state, error, detail in found:
+    failing: dict[str, tuple[str, str]] = {}
+    if any(state == "pending" for _, _, _, state, _, _ in found):
+        rows = database.execute("SELECT incident, target, error FROM outbox WHERE state = 'failed'")
+        failing = {incident: (target, error) for incident, target, error in rows}
+    for decision, incident, target, state, error, detail in found:
         answer = TargetAnswer(target, state, error, _read_detail(detail))
+        ahead, ahead_error = failing.get(incident, ("", ""))
+        if state == "pending" and ahead and target in ("", ahead):  # it waits behind that row
+            answer = TargetAnswer(ahead, "failed", ahead_error, answer.detail)
         answers.setdefault(decision, []).append(answer)
     return [combine_answers(decision, of_targets) for decision, of_targets in answers.items()]
 

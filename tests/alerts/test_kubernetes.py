@@ -91,13 +91,25 @@ async def test_reports_answer_that_is_not_an_object(start, monkeypatch, body: st
 
 
 @pytest.mark.parametrize("moves", [(), (Replace(slot=0, from_="n2", to=None),)])
-async def test_the_restart_of_one_trial_of_a_sweep_spares_the_others(start, moves) -> None:
+@pytest.mark.parametrize("mode", ["Indexed", "NonIndexed"])
+async def test_the_restart_of_one_trial_of_a_sweep_spares_the_others(start, moves, mode) -> None:
     kube, scheduler = await start("Job")
-    kube.top["spec"].update(completionMode="Indexed", parallelism=3, completions=9)
+    kube.top["spec"].update(completionMode=mode, parallelism=3, completions=9)
     before = {pod["metadata"]["uid"]: pod["spec"]["nodeName"] for pod in kube.pods.values()}
     await scheduler.restart(order(job="j1", attempt=1, slots=("n2",), replace=moves))
     ended = before.keys() - {pod["metadata"]["uid"] for pod in kube.pods.values()}
     assert [before[uid] for uid in ended] == ["n2"]
+
+
+async def test_no_trial_is_ended_on_a_guess_among_those_of_its_node(start) -> None:
+    kube, scheduler = await start("Job")
+    kube.top["spec"].update(completionMode="Indexed", parallelism=3, completions=9)
+    for pod in kube.pods.values():
+        pod["spec"]["nodeName"] = "n2"
+    before = set(kube.pods)
+    with pytest.raises(SchedulerError, match="not known which was hit"):
+        await scheduler.restart(order(job="j1", attempt=1, slots=("n2",), only_if_running=True))
+    assert set(kube.pods) == before
 
 
 async def test_stops_reading_endless_list(start, monkeypatch) -> None:

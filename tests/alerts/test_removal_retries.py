@@ -38,3 +38,25 @@ def test_a_drain_arrives_within_two_seconds_of_its_targets_return_and_before_the
     site.run(story)
     assert list(arrivals) == ["drain", "restart"]
     assert arrivals["drain"] < 2
+
+
+def test_a_restart_that_times_out_behind_a_drain_names_the_absent_target(tmp_path):
+    site = Site(tmp_path, "webhook")
+    site.receiver.types = ()
+    errors = {}
+
+    async def story():
+        async def send(row, now_wall):
+            return unreachable(OSError("refused"))
+
+        site.receiver.send = send
+        drain = replace(row("d", "node.drain.requested", node="n1"), action="drain")
+        restart = replace(row("r", job="llm", after=("d",)), action="restart")
+        drain = replace(drain, deadline_seconds=2 * restart.deadline_seconds)
+        await Leader(site.ledger).put(drain, restart)
+        await asyncio.sleep(restart.deadline_seconds + 1)
+        for result in await site.ledger.results():
+            errors[result.decision_id] = result.detail.error
+
+    site.run(story)
+    assert errors["r"].endswith(": cannot be reached: refused")

@@ -755,3 +755,20 @@ async def test_a_requeue_keeps_the_log_and_the_owner_finds_the_cause(
     finally:
         slurm.call("scancel", str(job))
         await until(lambda: slurm.are_idle(len(slurm.nodes)))
+
+
+@pytest.mark.sampled
+async def test_a_hold_by_a_person_stands(
+    slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
+) -> None:
+    job = slurm.sbatch(f"--chdir={tmp_path}", "--requeue", "--wrap=touch ready; sleep 300")
+    try:
+        await until((tmp_path / "ready").exists)
+        slurm.scontrol("requeuehold", str(job))
+        restart = order(5, job="a", launch=str(job), attempt=1, only_if_running=True)
+        with pytest.raises(SchedulerError, match="is held in Slurm"):
+            await scheduler.restart(restart)
+        assert "Priority=0 " in slurm.scontrol("show", "job", str(job))
+    finally:
+        slurm.call("scancel", str(job))
+        await until(lambda: slurm.are_idle(len(slurm.nodes)))

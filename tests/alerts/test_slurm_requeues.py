@@ -32,6 +32,7 @@ def test_gres_indices_are_read_from_lines_and_from_json():
         pytest.param(500.0, {}, False, id="a trial that has run beside it"),
         pytest.param(500.0, {"eligible_wall": 500.0, "name": "eval"}, True, id="afterany"),
         pytest.param(500.0, {"eligible_wall": 0.0}, False, id="a dependency that still waits"),
+        pytest.param(0.0, {"submit_wall": 100.0, "eligible_wall": 0.0}, True, id="its own link"),
         pytest.param(0.0, {"eligible_wall": 500.0}, False, id="released by another job"),
         pytest.param(0.0, {"submit_wall": 499.0, "eligible_wall": 499.0}, True, id="resubmitted"),
         pytest.param(0.0, {"submit_wall": 499.0, "folder": "/v"}, False, id="another folder"),

@@ -174,3 +174,34 @@ def test_a_false_alarm_withdraws_a_removal_that_has_reached_nobody(cluster, is_d
         cluster.result(*cluster.actions(), "done")
     cluster.command("false_alarm", *cluster.council.open)
     assert ("n1" in cluster.council.state.nodes) == is_delivered
+
+
+@pytest.mark.parametrize(("xid", "is_restarted"), [(79, True), (94, False)])
+def test_a_plain_job_is_not_ended_for_a_contained_error(cluster, xid, is_restarted):
+    start(cluster)
+    send(cluster, "rank_gpus", "7", uuids=[[0, "GPU-n1-0"]])
+    report(cluster, "running")
+    cluster.signal("xid", node="n1", gpu=0, uuid="GPU-n1-0", value=xid)
+    cluster.run(8)
+    assert ("restart" in orders(cluster)) == is_restarted
+
+
+def test_a_node_opens_again_after_a_silence_in_which_its_scheduler_ended_a_job(cluster):
+    start(cluster)
+    cut(cluster, 60)
+    report(cluster, "failed")
+    cluster.run(60)
+    mend(cluster, 900)
+    assert orders(cluster) == ["drain", "release"]
+
+
+def test_a_node_opens_again_after_a_job_has_failed_while_its_port_was_down(cluster):
+    start(cluster)
+    set_port(cluster, "down")
+    cluster.run(20)
+    send(cluster, "process_exit", "7", 1, rank=0)
+    report(cluster, "failed")
+    cluster.run(30)
+    set_port(cluster, "up")
+    cluster.run(900)
+    assert orders(cluster) == ["drain", "release"]

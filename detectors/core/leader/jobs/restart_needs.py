@@ -97,14 +97,14 @@ class RestartNeeds:
         """Return whether a restart for an incident could leave a job worse off than none.
 
         It may still run on a silent node; or its scheduler has ended it, and a successor may have
-        started; or its rank may have failed for another reason, and its script may go on.
+        started; or its script may go on, after a contained error or a rank's own failure.
         """
         if self._nodes.may_still_run(state, incident):
             return True
         if is_commanded(incident) or self.is_wanted_back(state):
             return False
         scheduled = self._nodes.schedulers.job(state)
-        if scheduled is not None and scheduled.has_ended:
+        if (scheduled and scheduled.has_ended) or incident.fault == "gpu.ecc_contained":
             return True
         given = scheduled.gpus.get(str(incident.subject.node), ()) if scheduled else ()
         is_beside = state.key in (incident.details.bystanders or ())

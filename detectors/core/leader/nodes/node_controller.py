@@ -106,8 +106,11 @@ class NodeController:
         jobs = cluster.jobs_on(node)
         # A quarantine stops the node's ranks. Jobs that came after the incident may finish.
         is_unusable = incident.response == "restart" and (incident.state in CONFIRMED or not jobs)
-        # Silence may pass. Unless a job leaves the node for it, a drain is enough, which can end.
-        may_pass = node in silent_nodes(incident) and not jobs and not incident.jobs
+        # A sign may pass. Unless a job leaves the node for it, a drain is enough, which can end.
+        hit = [*jobs, *filter(None, map(cluster.jobs.get, incident.jobs))]
+        is_weak = node in silent_nodes(incident) or incident.fault == "nic.down"
+        is_over = all((known := self.table.schedulers.job(job)) and known.has_ended for job in jobs)
+        may_pass = is_weak and is_over and all(map(self._store.is_plain, hit))
         stops_ranks = is_unusable and not (may_pass or self._has_bystanders(node, incident))
         action: ActionName = "quarantine" if stops_ranks or node in ordered.quarantined else "drain"
         removed_by = (ordered.quarantined if action == "quarantine" else ordered.drained).get(node)
