@@ -749,7 +749,8 @@ class Deliverer:
         may_pass = attempt.outcome == "retry" or (
             attempt.outcome == "refused" and isinstance(route.sender, Pager)
         )
-        is_away = row.action in REMOVALS and attempt.reason_code in ("unreachable", "timeout")
+        has_no_answer = attempt.reason_code in ("unreachable", "timeout")
+        is_away = row.action in REMOVALS and (has_no_answer or attempt.status in (502, 503, 504))
         persists = may_pass and (is_away or await self._is_open_page(row))
         is_last = not persists and (
             attempt.outcome != "retry" or row.attempts + 1 >= route.sender.attempts_max

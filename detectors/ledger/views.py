@@ -625,6 +625,7 @@ class CouncilView(msgspec.Struct):
         return not all(
             (found.state is Lifecycle.TRAINING and found.reason_code != UNSEEN)
             or (found.state is Lifecycle.RUNNING and found.attempt > attempt)
+            or (found.state is Lifecycle.FINISHED and found.reason_code == "cancelled")
             for found in filter(None, map(self.condition_of, keys))
         )
 

@@ -13,8 +13,8 @@ def council(**fields):
     return msgspec.convert({"version": 4} | fields, CouncilView)
 
 
-def job_in(state):
-    return {"llm": {"state": state, "launch": "1", "attempt": 1, "since": 0}}
+def job_in(state, **more):
+    return {"llm": {"state": state, "launch": "1", "attempt": 1, "since": 0, **more}}
 
 
 @pytest.mark.parametrize(
@@ -24,6 +24,7 @@ def job_in(state):
         (RESTART, {"conditions": job_in("training")}, True),
         (RESTART, {"conditions": job_in("recovering")}, False),
         (RESTART, {"conditions": job_in("failed")}, False),
+        (RESTART, {"conditions": job_in("finished", reason_code="cancelled")}, True),
         (DRAIN, {}, True),
         (DRAIN, {"recovery": {"drained": {"n1": "i1"}}}, False),
         (DRAIN, {"recovery": {"quarantined": {"n1": "i1"}}}, False),

@@ -11,9 +11,10 @@ from alerts.sender import classify_answer, unreachable
 from testbed.deliveries import Leader, row
 
 
+@pytest.mark.parametrize("has_proxy", [False, True])
 @pytest.mark.parametrize("away_seconds", [3.0, 65.0, 900.0])
 def test_a_drain_arrives_within_two_seconds_of_its_targets_return_and_before_the_restart(
-    tmp_path, away_seconds
+    tmp_path, away_seconds, has_proxy
 ):
     site = Site(tmp_path, "webhook")
     site.receiver.types = ()
@@ -23,6 +24,8 @@ def test_a_drain_arrives_within_two_seconds_of_its_targets_return_and_before_the
         return_t = time.monotonic() + away_seconds
 
         async def send(row, now_wall):
+            if time.monotonic() < return_t and has_proxy:
+                return classify_answer(503, None, None, "", now_wall)
             if time.monotonic() < return_t:
                 return unreachable(OSError("refused"))
             arrivals[row.action] = time.monotonic() - return_t
