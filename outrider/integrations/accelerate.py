@@ -16,6 +16,7 @@ import outrider
 from outrider.integrations.hooks import LoopSteps, call_after, call_before
 from outrider.sdk.run import Run
 from outrider.sdk.state import loader_hooks, loader_positions
+from outrider.sdk.state.counted_loader import counted
 from outrider.sdk.state.frozen import freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
@@ -33,14 +34,20 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
 
     Args:
         accelerator: after `prepare`, and after `load_state` if the script calls that.
-        data: the prepared loader of the training data, with `use_stateful_dataloader=True`.
+        data: the prepared loader of the training data.
         steps_done: optimizer steps in the state that the script has loaded.
         options: as `outrider.attach` takes them, except model, optimizer and scheduler.
 
     Raises:
         RestoreError: see `Run.restore`.
     """
-    has_position = getattr(data, "use_stateful_dataloader", False)
+    inner = getattr(data, "base_dataloader", None)
+    is_stateful = getattr(data, "use_stateful_dataloader", False)
+    if not options.get("skips_batches"):
+        inner = counted(inner)
+    has_position = is_stateful or loader_hooks.can_observe(inner)
+    if inner is not None:  # without a position, its `state_dict` fails
+        loader = _Loader(data, inner, accelerator.num_processes) if has_position else inner
     hooks = list(accelerator._save_model_state_pre_hook.values())
     of_hooks = _objects_of_hooks(hooks, accelerator)
     objects = {str(index): custom for index, custom in enumerate(accelerator._custom_objects)}
@@ -52,7 +59,7 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
         scheduler=accelerator._schedulers,
         scaler=accelerator.scaler,
         extra=extra,
-        data=_Loader(data, accelerator.num_processes) if has_position else data,
+        data=data if inner is None else loader,
         **options,
     )
     run.loop.framework = True
@@ -60,7 +67,7 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
         run.note_ddp()
     run.unsaved.covered += of_hooks.values()
     prefetch = None
-    if loader_hooks.can_observe(inner := getattr(data, "base_dataloader", None)):
+    if loader_hooks.can_observe(inner) and run.place.root and not run.not_saved:
         prefetch = _Prefetch(inner, run.loop.generators)
         run.loop.observe(prefetch)
     others = _OtherLoaders(accelerator._dataloaders, data)
@@ -71,6 +78,8 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
     run.resume(steps_done)
     if prefetch is not None and run.restored_from:
         prefetch.repeat_next()
+    if prefetch is not None and not is_stateful:
+        run.refusals.counted = inner
     if has_position and run.restored_from and (condition := others.condition()):
         run.loop.report_inexact(condition)
     each_step = accelerator._schedulers if accelerator.step_scheduler_with_optimizer else []
@@ -138,10 +147,18 @@ class _OnItsDevice:
 
 
 class _Loader:
-    """Position of a prepared loader, and its epoch, which Accelerate does not save."""
+    """Position of a prepared loader, and its epoch, which Accelerate does not save.
 
-    def __init__(self, loader: Any, ranks: int) -> None:
+    Args:
+        inner: its `base_dataloader`, or what counts the batches of that.
+    """
+
+    def __init__(self, loader: Any, inner: Any, ranks: int) -> None:
         self._loader = loader
+        self._inner = inner
+        self._is_counted = inner is not loader.base_dataloader
+        #: Of a counted loader, before the batch that was fetched ahead.
+        self._position: Any = None
         #: Samples in a batch of one rank; None: a batch sampler decides that.
         self._batch: int | None = None
         with contextlib.suppress(AttributeError, TypeError):
@@ -149,6 +166,10 @@ class _Loader:
         #: The epoch whose last batch was fetched; Accelerate counts on when the script's loop ends.
         self._epoch: int = loader.iteration
         call_after(loader, "_update_state_dict", self._note_epoch)
+        if self._is_counted:  # where rank 0 reads for all, one fetch takes a batch for each rank
+            is_dispatched = hasattr(loader, "_fetch_batches")
+            method = "_fetch_batches" if is_dispatched else "_update_state_dict"
+            call_before(loader, method, self._note_position)
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -158,24 +179,32 @@ class _Loader:
         loader = self._loader
         if loader.end_of_dataloader:
             return {"epoch": self._epoch + 1}
-        return {"epoch": loader.iteration, "position": loader.state_dict(), "batch": self._batch}
+        position = self._position if self._is_counted else loader.state_dict()
+        return {"epoch": loader.iteration, "position": position, "batch": self._batch}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue with that batch."""
         self._loader.set_epoch(state["epoch"])
-        if "position" in state:
-            position = state["position"]
+        if position := state.get("position"):
             if self._batch and (before := state.get("batch")) not in (None, self._batch):
                 position = loader_positions.rebatched(position, Fraction(before, self._batch))
-            self._loader.load_state_dict(position)
-        elif loader_hooks.can_observe(inner := self._loader.base_dataloader):
+            self._inner.load_state_dict(position)
+        elif loader_hooks.can_observe(inner := self._inner):
             inner.next_iter_state = None  # of the script's own, older checkpoint
+            if self._is_counted:
+                inner.load_state_dict({})
+                if inner.persistent_workers:  # a later pass draws no seed for them
+                    inner.state_dict()
             _leave_first_iterator(inner)
         else:
             self._loader.load_state_dict({})  # drops the iterator of the first epoch
 
     def _note_epoch(self, _: None) -> None:
         self._epoch = self._loader.iteration
+
+    def _note_position(self) -> None:
+        if self._inner._iterator is not None:
+            self._position = self._inner.state_dict()
 
 
 class _Prefetch(OrderOnly):

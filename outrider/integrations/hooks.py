@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from outrider.base.errors import OutriderError
 from outrider.sdk.log import warn_once
 from outrider.sdk.run import Run
 
@@ -19,6 +20,8 @@ def call_after(target: Any, method: str, hook: Callable[..., None]) -> None:
         result = plain(*args, **kwargs)
         try:
             hook(result, *args)
+        except OutriderError:  # a refusal
+            raise
         except Exception as error:  # monitoring must not stop the training
             warn_once(method, f"error in monitoring of {method}, training continues: {error!r}")
         return result
@@ -34,6 +37,8 @@ def call_before(target: Any, method: str, hook: Callable[[], None]) -> None:
     def hooked(*args: Any, **kwargs: Any) -> Any:
         try:
             hook()
+        except OutriderError:  # a refusal
+            raise
         except Exception as error:  # monitoring must not stop the training
             warn_once(method, f"error in monitoring of {method}, training continues: {error!r}")
         return plain(*args, **kwargs)

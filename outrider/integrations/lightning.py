@@ -23,6 +23,7 @@ from outrider.sdk import attaching
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state import loader_hooks
+from outrider.sdk.state.counted_loader import CountedLoader, counted
 from outrider.sdk.state.passes import OrderOnly
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
 from outrider.sdk.state.randomness import BETWEEN_STEPS, RandomGenerators, derive_seed
@@ -74,6 +75,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         self._seed: int = options.get("seed") or 0
         #: Of loaders that were set up before `fit` began, for `estimated_stepping_batches`.
         self._early: list[OrderOnly] = []
+        self._loops: _Loops | None = None
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Watch for the loaders, which `configure_optimizers` may have set up already."""
@@ -105,7 +107,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
             "on_train_batch_end", pl_module, LightningModule
         )
         objects = {**states.objects(), f"{FRAMEWORK_PREFIX}metrics": self._epoch_end.captured}
-        loops = _Loops(trainer, states, self._on_resumed)
+        loops = self._loops = _Loops(trainer, states, self._on_resumed)
         self._run = outrider.attach(
             model=trainer.strategy.model,
             optimizer=list(trainer.optimizers),
@@ -117,6 +119,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         )
         self._run.loop.framework = self._run.loop.repeats_gap = True
         self._run.unsaved.covered += states.covered()
+        self._run.refusals.of_framework = states.why_not_resumable()
         for observer in self._early:
             self._run.loop.observe(observer)
         if trainer.ckpt_path:
@@ -137,7 +140,13 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         self._run.loop.report_inexact(reason, certain=certain)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Count on from the steps of a checkpoint that Lightning has loaded."""
+        """Count on from a checkpoint that Lightning has loaded, and check the loaders."""
+        for loader in self._loop._combined_loader.flattened:
+            if not (hasattr(loader, "state_dict") or loader_hooks.can_observe(counted(loader))):
+                self._run.refusals.of_framework = (
+                    f"the position of the training data, a {type(loader).__name__}, cannot be "
+                    "saved: give Lightning a DataLoader, or an object with state_dict()"
+                )
         self._continue_from_checkpoint(trainer)
 
     def _continue_from_checkpoint(self, trainer: Trainer) -> None:
@@ -228,21 +237,23 @@ class OutriderCallback(Callback):  # type: ignore[misc]
     def _before_iterators(self, loop: Any) -> None:
         """Prepare the loaders, so that a resumed epoch has the same order."""
         run = self._run
+        if run is not None:
+            run.loop.keep_observers(loop._combined_loader.flattened)
         for loader in loop._combined_loader.flattened:
             batches = getattr(loader, "batch_sampler", None)
             sampler = getattr(loader if batches is None else batches, "sampler", None)
-            if run is not None and run.reseeds:
-                if isinstance(sampler, DistributedSamplerWrapper):
-                    _draw_by_epoch(sampler, run.loop.generators.mode.get("seed", self._seed))
-            elif not loader_hooks.can_observe(loader):
-                if run is not None and run.restored_from:
-                    run.loop.report_inexact("the loader is not a StatefulDataLoader", certain=True)
-            elif loader in loader_hooks.observers:
+            reseeds = run is not None and run.reseeds
+            if reseeds and isinstance(sampler, DistributedSamplerWrapper):
+                _draw_by_epoch(sampler, run.loop.generators.mode.get("seed", self._seed))
+            source = counted(loader)
+            if not loader_hooks.can_observe(source) or loader in loader_hooks.observers:
                 continue
-            elif run is None:
-                self._early.append(OrderOnly(loader, self._early_generators))
-            else:
-                run.loop.observe(OrderOnly(loader, run.loop.generators))
+            if run is None:
+                self._early.append(OrderOnly(source, self._early_generators))
+            elif source is not loader or not reseeds:
+                run.loop.observe(OrderOnly(source, run.loop.generators))
+        if run is not None and self._loops is not None:
+            self._loops.load_counts()
 
 
 def _draw_by_epoch(wrapper: Any, job_seed: int = 0) -> None:
@@ -291,6 +302,9 @@ class _Loops:
         self._on_resumed = on_resumed
         #: Positions of the loaders before the batch that was fetched ahead.
         self._positions: list[object] = []
+        #: The same of loaders whose batches are counted; after a restore, the saved ones.
+        self._counts: list[Any] = []
+        self._saved_counts: list[Any] = []
         call_after(self._loop.epoch_loop, "_on_before_fetch", self._before_fetch)
 
     def state_dict(self) -> Mapping[str, Any]:
@@ -299,6 +313,8 @@ class _Loops:
         if self._positions:
             state["state_dict"]["combined_loader"] = self._positions
         state["ranks"] = self._ranks
+        if counts := self._counts or self._count():
+            state["counted"] = counts
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -306,6 +322,7 @@ class _Loops:
         loop = self._loop
         counters = dict(state)
         self._states.adopt(counters.pop("callbacks", {}))
+        self._saved_counts = counters.pop("counted", [])
         ranks_before = counters.pop("ranks", self._ranks)
         loop.load_state_dict(counters)
         progress = loop.epoch_loop.batch_progress
@@ -315,6 +332,20 @@ class _Loops:
             vars(progress.current).update(dict.fromkeys(vars(progress.current), batches))
         loop.epoch_loop.advance = self._in_place_of_saved_batch
         call_after(loop, "_load_combined_loader_states", self._set_epoch)
+
+    def load_counts(self) -> None:
+        """Give the restored positions to the loaders whose batches are counted, once."""
+        for loader, position in zip(self._counted(), self._saved_counts, strict=False):
+            loader.load_state_dict(position)
+        self._saved_counts = []
+
+    def _counted(self) -> list[CountedLoader]:
+        loaders = getattr(self._loop._combined_loader, "flattened", ())
+        observed = (loader_hooks.observers.get(x) for x in loaders if hasattr(x, "num_workers"))
+        return [x.loader for x in observed if x and isinstance(x.loader, CountedLoader)]
+
+    def _count(self) -> list[Any]:
+        return [{} if x._iterator is None else x.state_dict() for x in self._counted()]
 
     def reload_early_loaders(self) -> None:
         """Give the saved position to loaders that were set up before it was loaded.
@@ -330,6 +361,7 @@ class _Loops:
         fetcher = self._loop._data_fetcher
         is_ahead = fetcher.length is None and getattr(fetcher, "prefetch_batches", 0) > 0
         self._positions = detached(fetcher.combined_loader._state_dicts()) if is_ahead else []
+        self._counts = self._count() if is_ahead else []
 
     def _set_epoch(self, _: None) -> None:
         if self._loop.restarting:

@@ -294,6 +294,16 @@ class CheckpointStates:
             if owner.captured.is_restored and isinstance(owner.owner, Callback):
                 owner.load_state_dict()
 
+    def why_not_resumable(self) -> str:
+        """Return which callback has a state that no resume can continue; empty: none has."""
+        for owner in self._owners.values():
+            if isinstance(owner.owner, _CHANGE_OPTIMIZERS):
+                return (
+                    f"{owner.title} changes the optimizer as it goes, and cannot be resumed: use "
+                    "WeightAveraging in place of SWA, or fit(ckpt_path=..) without OutriderCallback"
+                )
+        return ""
+
     def caveats(self) -> Iterator[tuple[str, bool]]:
         """Yield, after a restore, reason and certainty for `LoopState.report_inexact`."""
         for owner in self._owners.values():

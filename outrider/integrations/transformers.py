@@ -283,6 +283,8 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
             "evaluations": evaluations,
             "place in the data": self._position,
         }
+        if getattr(args, "sync_ref_model", False) and getattr(trainer, "ref_model", None):
+            objects["reference model"] = trainer.ref_model  # TRL updates it
         self._run = outrider.attach(
             model=trainer.model_wrapped,
             optimizer=trainer.optimizer,
@@ -294,7 +296,8 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
             ),
             **with_seed(self._options, args.seed),
         )
-        self._run.loop.framework = self._run.has_sought_snapshot = True
+        refusals = self._run.refusals
+        self._run.loop.framework = refusals.restores = refusals.has_own_checkpoints = True
         self._run.unsaved.covered += evaluations.callbacks()
         steps = _steps_per_epoch(args, train_dataloader)
         if state.global_step >= state.max_steps > 0:

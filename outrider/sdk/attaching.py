@@ -11,13 +11,13 @@ from types import TracebackType
 from typing import Any, Final, Literal
 
 from outrider.protocol import resume_trace
+from outrider.sdk.refusals import NOTHING_ATTACHED
 from outrider.sdk.run import Run
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.retention import KEEP
 
 _OBJECTS: Final = ("model", "optimizer", "scheduler", "scaler", "data", "sampler", "extra")
-_NOTHING: Final = "nothing was attached"
 #: The runs of this process.
 runs: list[Run] = []
 #: Called once by the next `attach`: the steps that `outrider run` reports give way to it.
@@ -33,6 +33,7 @@ def attach(
     sampler: Any = None,
     scaler: Any = None,
     extra: Any = None,
+    skips_batches: bool | None = None,
     seed: int | None = None,
     reseed: bool | None = None,
     save_every_steps: int | None = None,
@@ -57,8 +58,9 @@ def attach(
             `state_dict`, or a list or dict of them. That of `extra` may also have plain values
             (numbers, text, tensors, lists, dicts), which `restore` writes back into it, and random
             generators.
-        data: has `state_dict()`, which returns the position and must be cheap, because it is called
-            at the end of every step; and `load_state_dict`.
+        data: a `DataLoader`, whose finished batches are skipped after a restart. Anything else has
+            `load_state_dict`, and a cheap `state_dict()` that returns its position after each step.
+        skips_batches: True: `data` has no position, and the loop itself skips to `run.next_step`.
         sampler: has `epoch` and `set_epoch`.
         seed, reseed: without them the random generators are left alone, and their states are
             recorded. With a seed, or `reseed=True`, every generator is seeded from the seed, the
@@ -80,8 +82,7 @@ def attach(
         place, plan: used instead of the environment and of the options above (tests, launchers).
 
     Returns:
-        The run. Where the state cannot be saved safely, the run only watches: the log says why, no
-        generator is seeded, and the training continues as without Outrider.
+        The run. What it cannot save or restore is refused by `restore` or by a step.
     """
     objects = {
         "model": model,
@@ -91,6 +92,7 @@ def attach(
         "data": data,
         "sampler": sampler,
         "extra": extra,
+        "skips_batches": skips_batches,
     }
     if save_every_steps is None and save_every_seconds is None:
         save_every_seconds = "auto"
@@ -116,7 +118,9 @@ def watch(trained: Iterable[Any]) -> Run:
     """Return a run that saves nothing, and follows the device of these tensors."""
     state = TrainingState(**dict.fromkeys(_OBJECTS))
     options = RunOptions()
-    return _register(Run(state, next_identity(), options, not_saved=_NOTHING, trained=trained))
+    return _register(
+        Run(state, next_identity(), options, not_saved=NOTHING_ATTACHED, trained=trained)
+    )
 
 
 def _register(run: Run) -> Run:
@@ -166,8 +170,8 @@ def _make_run(
         if not 0 <= options.lr_scale < math.inf:
             raise ValueError(f"lr_scale is {options.lr_scale}, and must be 0 or more")
         state = TrainingState(**objects)
-        attached = any(value is not None for value in objects.values())
-        not_saved = state.why_not_saved() if attached else _NOTHING
+        attached = any(objects[kind] is not None for kind in _OBJECTS)
+        not_saved = state.why_not_saved() if attached else NOTHING_ATTACHED
         return _run_class(identity)(
             state, identity, options, not_saved=not_saved, peers=dict(peers or {})
         )

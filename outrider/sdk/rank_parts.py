@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from outrider.sdk.devices.device import CopyDevice, CpuDevice, device_of
-from outrider.sdk.log import warn_for_job, warn_once
+from outrider.sdk.log import warn_once
 from outrider.sdk.overhead import OverheadBudget
 from outrider.sdk.redundancy import Redundancy, ranks_differ
 from outrider.sdk.restore.resume_check import LossCheck
@@ -75,7 +75,8 @@ class TrainingParts:
         self.random = RandomGenerators(
             options.seed or 0, identity.slot, source, None if not_saved else device.first
         )
-        self.run_facts = run_identity.describe(identity.run, list(sys.argv), state.optimizers)
+        arguments = run_identity.own_arguments(sys.argv)
+        self.run_facts = run_identity.describe(identity.run, arguments, state.optimizers)
         self.budget = OverheadBudget()
         kept = None if not_saved else states
         self.loop = LoopState(
@@ -144,7 +145,6 @@ class FolderParts:
         identity = self._identity = context.identity
         assert identity.root is not None
         self._path = job_folder(identity.root, identity.job)
-        self._copier = context.copier
         self._progress = context.progress
         self._node_files = context.node_files
         self._claim: WriterClaim | None = None
@@ -159,21 +159,18 @@ class FolderParts:
             self.recorder,
             training.losses,
             report_mismatch,
-            list(sys.argv),
+            run_identity.own_arguments(sys.argv),
             side.agent_status,
         )
 
-    def claim(self) -> bool:
-        """Claim the folder for writing; return False, and stop saving, if another job has it."""
-        if self._copier.not_saved or not (job_id := _writer_id(self._identity)):
-            return True
-        self._claim = WriterClaim(
-            self._path, job_id, lambda text: warn_once(text, text), renews=self._identity.slot == 0
-        )
+    def claim(self) -> str:
+        """Claim the folder for the job, in its first rank; return why it must not be written."""
+        if self._identity.slot or not (job_id := _writer_id(self._identity)):
+            return ""
+        self._claim = WriterClaim(self._path, job_id, lambda text: warn_once(text, text))
         if conflict := self._claim.take():
-            self._copier.stop(conflict)
             self.recorder.may_write = False
-        return not conflict
+        return conflict
 
     def state_writer(self, step: int, snapshot: CommonSnapshot | None) -> Replace:
         """Return what writes this rank's RNG and loader state of a step, for the recorder."""
@@ -218,8 +215,6 @@ class RankParts:
         self.identity = identity
         self.options = options
         device, not_saved = _find_device(state, trained, not_saved)
-        if identity.root_refused:
-            warn_for_job("root", f"nothing is saved: {identity.root_refused}")
         states = None
         if identity.root is not None:
             path = job_folder(identity.root, identity.job)
@@ -351,18 +346,16 @@ class RankParts:
 
 
 def _writer_id(identity: RankIdentity) -> str:
-    """Return what all ranks of a job share, and no other job; empty: they claim no folder.
+    """Return the name under which the first rank claims the folder; empty: it claims none.
 
-    Launchers claim it themselves. Without an id, a restart could be kept out by its own old ranks.
+    Launchers claim it themselves. A restart has the submission's name alone, with which it takes
+    over from its own old ranks. A first attempt adds its process: one submission may run trials.
     """
     if "OUTRIDER_LAUNCHER" in os.environ:
         return ""
-    if identity.launch or identity.attempt > 1 or identity.fence:
+    if identity.attempt > 1 or identity.fence:
         return identity.launch
-    if identity.world == 1:
-        return f"{socket.gethostname()}:{os.getpid()}"
-    port = os.environ.get("MASTER_PORT")
-    return f"{os.environ.get('MASTER_ADDR')}:{port}" if port else ""
+    return f"{identity.launch}/{socket.gethostname()}:{os.getpid()}".lstrip("/")
 
 
 def _find_device(

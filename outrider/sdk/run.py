@@ -9,7 +9,7 @@ import io
 import os
 import sys
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import Any
 
@@ -18,8 +18,11 @@ from outrider.protocol import cells
 from outrider.protocol.area import SharedFile
 from outrider.protocol.start_times import marked_restore
 from outrider.sdk.interrupts import DeferredInterrupt
+from outrider.sdk.log import info
 from outrider.sdk.rank_parts import RankParts
+from outrider.sdk.refusals import Refusals
 from outrider.sdk.run_start import RunStart
+from outrider.sdk.save.snapshotter import FINAL
 from outrider.sdk.save.step_copier import StepCopier
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state import run_identity
@@ -27,7 +30,7 @@ from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.step_loop import StepLoop
 from outrider.sdk.watch.failures import describe_failure
 from outrider.snapshots.divergence import add_late_shard
-from outrider.snapshots.errors import RestoreError
+from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.publish import has_written
 from outrider.snapshots.writer import WriteRequest
 
@@ -44,6 +47,7 @@ class Run:
         copier, writer: copies of the state in memory, and on disk.
         loop: the RNG and loader state around each step; for the integrations of frameworks.
         unsaved: finds the script's objects that change and are not attached.
+        refusals: raises if the job cannot be saved, or would not resume exactly.
         changes: counts the updates that leave the trained parameters unchanged.
     """
 
@@ -69,8 +73,7 @@ class Run:
         self.loop = parts.training.loop
         self.unsaved = parts.training.unsaved
         self.changes = self._steps.changes
-        #: Also set by an integration that has looked for one before it attached.
-        self.has_sought_snapshot = False
+        self.refusals = Refusals(parts)
         self._state = state
         self._progress = parts.training.progress
         self._saving = parts.saving
@@ -84,12 +87,18 @@ class Run:
         self._last_saved = -1
         #: The last step, if this rank is one of those that have to write it.
         self._step_to_write: int | None = None
+        self._why_last_unsaved = ""
         self._ran_to_end = False
         self._interrupt = DeferredInterrupt(
             lambda: self._steps.in_step and self._progress.progress_page.is_updating
         )
         if parts.start_threads() and identity.root is not None and not self.not_saved:
             self._interrupt.install()
+
+    @property
+    def has_sought_snapshot(self) -> bool:
+        """Whether the script or its integration has looked for a snapshot."""
+        return self.refusals.restores
 
     @property
     def reseeds(self) -> bool:
@@ -197,8 +206,8 @@ class Run:
         Raises:
             RestoreError: there are snapshots, but they are another run's, do not fit this job, are
                 all damaged or all later than `up_to`, or the output for the fixed batch is not the
-                recorded one. Or a rollback has abandoned step `after`, or OUTRIDER_SNAPSHOTS is a
-                URL.
+                recorded one. Or a rollback has abandoned step `after`, or the job's folder is
+                another user's or can hold no snapshot.
             StaleFenceError: a newer attempt of this job has replaced this one.
             RuntimeError: a thread of the SDK has failed. A step and `close` raise it too.
         """
@@ -221,11 +230,13 @@ class Run:
         return self._start.open_previous_copies()
 
     def _restore(self, steps: range, **options: Any) -> int | None:
-        self.has_sought_snapshot = True
         raise_thread_failure()
         try:
             with marked_restore():
-                return self._start.restore(steps, **options)
+                self.refusals.before_restore()
+                if (step := self._start.restore(steps, **options)) is None:
+                    self.refusals.nothing_restored()
+                return step
         finally:
             raise_thread_failure()  # a restore without the side thread lacks the agent's copies
 
@@ -264,6 +275,7 @@ class Run:
         Raises:
             RestoreError, StaleFenceError: see `restore`.
         """
+        self.refusals.has_own_checkpoints = True
         if self._restore(range(steps_done, sys.maxsize + 1), takes_tie=True) is None:
             self.continue_from(steps_done)
 
@@ -276,12 +288,23 @@ class Run:
         Raises:
             RestoreError: a rollback has abandoned steps of that checkpoint.
         """
+        self.refusals.has_own_checkpoints = True
         self._start.continue_from(step)
 
     def close(self) -> None:
-        """End the run: save its last step, mark it as finished, and notify the agent."""
-        self.end(finished=sys.exception() is None)  # it may be called in `finally`
+        """End the run: save its last step, mark it as finished, and notify the agent.
+
+        Raises:
+            SnapshotError: the last step is not saved.
+        """
+        self._close(finished=sys.exception() is None)  # it may be called in `finally`
+
+    def _close(self, *, finished: bool) -> None:
+        self.end(finished=finished)
         raise_thread_failure()
+        why, self._why_last_unsaved = self._why_last_unsaved, ""
+        if why and finished:
+            raise SnapshotError(f"the last step, {self._last_saved}, is not saved: {why}")
 
     def end(self, *, finished: bool = False) -> None:
         """End the run as `close` does; `finished`: the script has completed its training."""
@@ -348,12 +371,22 @@ class Run:
         ):
             self._parts.redundancy.record_last_step(step)
         own = self._steps.own_record(step)
-        if request := self._saving.periodic.final_request(writers, replica, own):
+        try:
+            request = self._saving.periodic.final_request(writers, replica, own)
+        except (SnapshotError, RuntimeError) as error:  # RuntimeError: of an attached object
+            self._why_last_unsaved = str(error)
+            self._side.notify_snapshot("failed", step, str(error), cause=FINAL)
+            info(f"the last step is not saved: {error}", always=True)
+            return
+        if request is not None:
+            self._why_last_unsaved = f"{request.spec.folder} does not answer"
             self._folder.recorder.add(lambda: self._write_last_step(request))
 
     def _write_last_step(self, request: WriteRequest) -> None:
         """Write this rank's shard, and offer it to the archive: another rank may commit it."""
-        self.writer.write_here(request)
+        result = self.writer.write_here(request)
+        # Other failures are a NaN, or the wait for other ranks: the last of them completes it.
+        self._why_last_unsaved = result.error if result and result.is_storage_error else ""
         add_late_shard(request.spec, request.slot)
         step = request.label.step
         if self._saving.archiver is not None and has_written(request.spec, request.slot, step):
@@ -386,8 +419,7 @@ class Run:
     ) -> None:
         if error is not None:
             self.handle_exception(error)
-        self.end(finished=error is None)
-        raise_thread_failure()
+        self._close(finished=error is None)
 
     def handle_exception(self, error: BaseException) -> None:
         """Have the side thread save after an exception; wait until the process may end.
@@ -413,15 +445,21 @@ class Run:
 
     def _begin_step(self) -> None:
         raise_thread_failure()
+        self._refusing(self.refusals.step_begins)
         self._steps.begin()
 
     def _end_step(self) -> None:
-        try:
-            self.loop.verify_epoch(self._progress.finished + 1)
-        except RestoreError as error:
-            self.handle_exception(error)  # so that the step is not saved
-            raise
+        self._refusing(lambda: self.loop.verify_epoch(self._progress.finished + 1))
+        self._refusing(self.refusals.step_ends)
         self._steps.end()
+        self._refusing(self.refusals.step_ended)
+
+    def _refusing(self, check: Callable[[], None]) -> None:
+        try:
+            check()
+        except RestoreError as error:
+            self.handle_exception(error)  # so that nothing is saved
+            raise
 
 
 class Step:

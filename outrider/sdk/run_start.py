@@ -64,8 +64,7 @@ class RunStart:
             warn_for_job("root", NO_SNAPSHOTS)
             return None
         facts = None if self._copier.not_saved else self._parts.facts()
-        if self._loop.passes is not None:
-            self._loop.passes.before_restore()
+        self._loop.before_restore()
         order = None
         if facts is not None:
             launcher_notes.note_resumes()

@@ -61,9 +61,17 @@ class RankIdentity:
     node_ranks: int = 1
 
     def __post_init__(self) -> None:
-        if self.root is not None and (why := why_not_a_folder(self.root)):
+        if self.root is None:
+            return
+        try:
+            job_folder(self.root, self.job)
+        except ValueError as error:
+            why = why_not_a_folder(self.root)
+            why = (
+                f"OUTRIDER_SNAPSHOTS {why}" if why else f"{error}: set OUTRIDER_JOB to such a name"
+            )
             object.__setattr__(self, "root", None)
-            object.__setattr__(self, "root_refused", f"OUTRIDER_SNAPSHOTS {why}")
+            object.__setattr__(self, "root_refused", why)
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] | None = None) -> RankIdentity:
@@ -75,7 +83,8 @@ class RankIdentity:
         rank = rank_environment.rank_of(table)[0] or 0
         job = rank_environment.job_name(table) or "job"
         start = rank_environment.start_of(table)
-        root = _snapshot_root(table, job)
+        root = table.get("OUTRIDER_SNAPSHOTS")
+        _warn_of_changing_name(table, job)
         return cls(
             job=job,
             slot=_number(table, "OUTRIDER_SLOT", rank),
@@ -186,37 +195,13 @@ class RunOptions:
         return self.seed is None and self.reseed is None
 
 
-def why_not_writable(root: Path) -> str:
-    """Return why `root` cannot be written; empty: it can. Writes nothing."""
-    folder = root
-    try:
-        while not folder.exists() and folder != folder.parent:
-            folder = folder.parent
-        if not folder.is_dir():
-            return f"{folder} is not a folder"
-        if os.statvfs(folder).f_flag & os.ST_RDONLY:
-            return f"{folder} is read-only"
-        if not os.access(folder, os.W_OK | os.X_OK):
-            return f"this user may not write to {folder}"
-        return ""
-    except OSError as error:
-        return f"{folder}: {error.strerror}"
-
-
-def _snapshot_root(table: Mapping[str, str], job: str) -> str | None:
-    root = table.get("OUTRIDER_SNAPSHOTS")
-    try:
-        job_folder(".", job)
-    except ValueError as error:
-        warn_for_job("job", f"OUTRIDER_JOB, or the launcher's job name: {error}: no snapshots")
-        return None
-    if root and not table.get("OUTRIDER_JOB") and job != "job":
+def _warn_of_changing_name(table: Mapping[str, str], job: str) -> None:
+    if table.get("OUTRIDER_SNAPSHOTS") and not table.get("OUTRIDER_JOB") and job != "job":
         warn_for_job(
             "name",
             f"snapshots are stored under {job!r}, the launcher's name for this job. A restart "
             "under another name does not find them: set OUTRIDER_JOB to a fixed name",
         )
-    return root
 
 
 def _number(table: Mapping[str, str], name: str, default: int) -> int:

@@ -32,7 +32,6 @@ from outrider.sdk.save.missing_copies import MissingCopies, why_missing
 from outrider.sdk.save.protection import ProtectionReport
 from outrider.sdk.save.snapshotter import RankContext, Snapshotter
 from outrider.sdk.save.steps_at_risk import NewestSteps, StepsAtRisk, steps_at_risk
-from outrider.sdk.settings import why_not_writable
 from outrider.sdk.watch.failures import PeerTimeout, SigtermListener, StallDetector
 from outrider.snapshots.errors import SnapshotError
 
@@ -204,13 +203,6 @@ class SideThread:
 
     def run(self) -> None:
         """Check until the process ends or `stop` is called."""
-        root = self._identity.root
-        # Not on the training thread: a shared file system that hangs must not hold it up.
-        if root is not None and (why := why_not_writable(root)):
-            warn_once(
-                "root",
-                f"OUTRIDER_SNAPSHOTS={root}: {why}: training continues without snapshots",
-            )
         while not self._finished(time.monotonic()):
             self.wake.wait(self._pause_seconds(time.monotonic()))
             self.wake.clear()

@@ -24,6 +24,7 @@ from outrider.sdk.watch.compute_timer import ComputeTimer
 from outrider.sdk.watch.parameter_changes import ParameterChanges
 from outrider.sdk.watch.progress import Boundary
 from outrider.sdk.watch.reference_run import ReferenceRun
+from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.node_files import CommonSnapshot
 from outrider.snapshots.node_poller import folder_topic, wait_until
@@ -126,7 +127,7 @@ class StepLoop:
 
     def _begin(self) -> None:
         try:
-            if not self.steps_begun and self._folder is not None and self._folder.claim():
+            if not self.steps_begun and self._folder is not None:
                 self._folder.resumer.begin_training()
             if self.steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
                 self._check_for_changes()
@@ -190,6 +191,9 @@ class StepLoop:
                 self.has_trained = True
                 progress.update()  # the rank's file in memory has only now been made
                 self._folder.recorder.record_now()
+        except SnapshotError as error:
+            progress.finished = step
+            self._copier.stop(str(error))
         except Exception as error:  # monitoring must not stop the training
             progress.finished = step
             warn_once("end", f"error in monitoring of steps, training continues: {error!r}")
@@ -263,7 +267,9 @@ class StepLoop:
     def _check_for_unsaved_state(self) -> None:
         is_saved = self._folder is not None and not self._copier.not_saved
         if is_saved and self._identity.slot == 0 and not self._device.is_capturing():
-            self._parts.training.unsaved.check(self.steps_begun)
+            self._parts.training.unsaved.check(
+                self.steps_begun, is_new=self._progress.finished < self.steps_begun
+            )
 
     def _check_for_new_state(self) -> None:
         """Stop saving if the first step has given a module state that no copy would have."""

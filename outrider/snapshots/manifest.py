@@ -54,6 +54,7 @@ class RunFacts(TypedDict):
         number: which `attach` of its process, from 1.
         command: the script's name; in format 1 also its arguments.
         arguments: their digests with `salt` (`outrider.sdk.state.command_line`); since format 2.
+        files: digests of the configuration files that arguments name; since format 6.
         optimizer: the optimizers' kinds and default settings, by name.
         groups: settings of their parameter groups; empty if the script had loaded a checkpoint.
         changes_between_steps: the script was seen to change the state outside a step; since
@@ -65,6 +66,7 @@ class RunFacts(TypedDict):
     command: list[str]
     salt: NotRequired[str]
     arguments: NotRequired[list[str]]
+    files: NotRequired[dict[str, str]]
     optimizer: dict[str, str]
     groups: dict[str, str]
     changes_between_steps: NotRequired[bool]

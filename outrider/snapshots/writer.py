@@ -1,5 +1,7 @@
 """Write a rank's copies to the shared folder, and wait until the snapshot is complete."""
 
+import contextlib
+import errno
 import math
 import time
 from collections.abc import Callable, Collection
@@ -31,7 +33,7 @@ from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.node_poller import NodePoller, folder_topic
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, has_written, write_entry, write_shard
 from outrider.snapshots.rank_states import RankStates
-from outrider.snapshots.retention import prune
+from outrider.snapshots.retention import KEEP_MIN, prune
 from outrider.snapshots.shard import checksums, read_facts, read_header, readable_digest
 from outrider.snapshots.shard_digests import shard_digests
 from outrider.snapshots.validation import check_changed, why_not_finite
@@ -165,7 +167,8 @@ def write(
             )
             if state.manifest is not None:
                 node_watch.close()
-                _prune(request)
+                if request.slot == min(spec.expected, default=request.slot):
+                    _prune(request, request.keep)
                 return state.manifest
             if state.error is not None and not _may_be_transient(state, progress, now - written_at):
                 raise state.error
@@ -180,8 +183,9 @@ def write(
                 share = _POLL_SECONDS_A_RANK * spec.world / (10 if watch.reads_entries else 1)
                 pause = _REPLICA_POLL_SECONDS if state.error else _POLL_SECONDS
                 time.sleep(max(pause, min(_POLL_SECONDS_MAX, share)))
-    except OSError:
+    except OSError as error:
         watch.leave()
+        _make_room(request, error)  # for the next snapshot
         raise
     finally:
         node_watch.close()
@@ -368,7 +372,12 @@ class _Shards:
 
         try:
             advanced()
-            write_shard(self._request.spec, entry, data, advanced, self._node)
+            try:
+                write_shard(self._request.spec, entry, data, advanced, self._node)
+            except OSError as error:
+                if not _make_room(self._request, error):
+                    raise
+                write_shard(self._request.spec, entry, data, advanced, self._node)
         except OSError:
             for lease in held:
                 lease.give_up()
@@ -400,25 +409,19 @@ def check_finite(entry: ShardEntry, data: memoryview) -> None:
         raise NotFiniteError(f"{why}: older snapshots are kept instead")
 
 
-def _prune(request: WriteRequest) -> None:
-    """Remove old snapshots, in one of the ranks that write.
+def _make_room(request: WriteRequest, error: OSError) -> bool:
+    """Remove all snapshots that can be spared if the storage is full; return whether it is."""
+    if is_full := error.errno in (errno.ENOSPC, errno.EDQUOT):
+        _prune(request, KEEP_MIN)
+    return is_full
 
-    What cannot be removed now is removed after the next one.
-    """
-    if request.slot != min(request.spec.expected, default=request.slot):
-        return
-    try:
-        spec = request.spec
-        prune(
-            spec.root,
-            spec.job,
-            spec.fence,
-            keep=request.keep,
-            step=request.label.step,
-            timeline=spec.timeline,
-        )
-    except OSError, SnapshotError:
-        return
+
+def _prune(request: WriteRequest, keep: int) -> None:
+    """Remove old snapshots. What cannot be removed now is removed after the next one."""
+    spec = request.spec
+    step = request.label.step
+    with contextlib.suppress(OSError, SnapshotError):
+        prune(spec.root, spec.job, spec.fence, keep=keep, step=step, timeline=spec.timeline)
 
 
 def _entry(data: memoryview, request: WriteRequest) -> ShardEntry:

@@ -60,17 +60,14 @@ class WriterClaim:
     """One process's claim on a folder for its job. All I/O is in a thread of its own.
 
     Args:
+        job_id: takes over at once from itself, and from any id that continues it after a slash.
         warn: called in that thread when another job has tried to write the folder.
-        renews: keep the file changing even if another process of the job has written it.
     """
 
-    def __init__(
-        self, folder: Path, job_id: str, warn: Callable[[str], object], *, renews: bool = True
-    ) -> None:
+    def __init__(self, folder: Path, job_id: str, warn: Callable[[str], object]) -> None:
         self._folder = folder
         self._job_id = job_id
         self._warn = warn
-        self._renews = renews
         self._conflict = ""
         self._has_left_note = False
         self._decided = threading.Event()
@@ -102,10 +99,10 @@ class WriterClaim:
         with contextlib.suppress(OSError):
             if (other := self._acquire()) is not None:
                 self._conflict = f"another running job ({other}) writes {self._folder}: {_ADVICE}"
-                if self._renews and not self._has_left_note:
+                if not self._has_left_note:
                     self._has_left_note = True
                     self._write(REFUSED)
-        is_mine = self._renews and not self._conflict
+        is_mine = not self._conflict
         self._decided.set()
         while is_mine and not self._released.wait(RENEW_SECONDS):
             with contextlib.suppress(OSError):
@@ -117,18 +114,17 @@ class WriterClaim:
     def _acquire(self) -> _Writer | None:
         """Put this job into the file, or return the job that is alive there."""
         while (seen := self._read(WRITER)) is None or seen.job_id != self._job_id:
-            if seen is not None and self._is_alive(seen):
+            is_own = seen is not None and seen.job_id.startswith(f"{self._job_id}/")
+            if seen is not None and not is_own and self._is_alive(seen):
                 return seen
             self._folder.mkdir(parents=True, exist_ok=True)
             with (self._folder / ".writer.lock").open("w") as lock:
                 with contextlib.suppress(OSError):  # not every file system has locks
                     fcntl.flock(lock, fcntl.LOCK_EX)
                 if self._read(WRITER) == seen:
-                    self._renews = True
                     self._write(WRITER)
                     return None
-        if self._renews:
-            self._write(WRITER)
+        self._write(WRITER)
         return None
 
     def _is_alive(self, seen: _Writer) -> bool:

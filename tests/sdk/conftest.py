@@ -23,6 +23,7 @@ NEED_TORCH = [
     "test_ordinary_loops.py",
     "test_parameter_changes.py",
     "test_randomness.py",
+    "test_refusals.py",
     "test_runs_and_lost_steps.py",
     "test_restore_options.py",
     "test_resume.py",

@@ -86,12 +86,12 @@ def training(folder, words, fault=None):
             if "random" in words:
                 torch.set_rng_state(random)
         extra = {"seen": 0}
-        attached = None if "unattached" in words else scheduler
         run = outrider.attach(
             model=model,
             optimizer=optimizer,
-            scheduler=attached,
+            scheduler=scheduler,
             data=loader,
+            skips_batches="plain" in words and "counted" not in words,
             extra=extra if "extra" in words else None,
         )
         (run.continue_from if "continues" in words else run.resume)(4 * first)
@@ -159,8 +159,9 @@ def killed_and_resumed(folder, words, fault):
         ("plain random", "saved"),
         ("plain range random", 8),
         ("position range", 8),
-        ("unattached", 8),
-        ("unattached random", "saved"),
+        ("extra plain counted", 6),
+        ("extra plain counted older range", 10),
+        ("plain counted range random", "saved"),
         ("prunes random", 8),
         ("damps random", 8),
         ("resets random", 8),

@@ -61,9 +61,8 @@ def train_router(folder, add, number=1):
         record([run.not_saved, run.finished, model[0].balance.tolist()])
 
     (folder / "store").unlink(missing_ok=True)
-    status, (found,), lines = forked_attempts.attempt(folder, train, number, OUTRIDER_JOB="j")
-    assert status == 0, lines
-    return found
+    status, found, lines = forked_attempts.attempt(folder, train, number, OUTRIDER_JOB="j")
+    return lines[-1] if status else found[0]
 
 
 @pytest.mark.slow(quick=["converts a buffer"])
@@ -88,8 +87,8 @@ def test_a_module_that_saves_only_its_own_tensors_is_saved(tmp_path, add):
     ],
     ids=["a number", "an unsaved buffer", "a computed tensor", "after a pass", "an error"],
 )
-def test_a_module_that_saves_more_is_only_watched(tmp_path, add, reason):
-    assert reason in train_router(tmp_path, add)[0]
+def test_a_module_that_saves_more_is_refused(tmp_path, add, reason):
+    assert reason in train_router(tmp_path, add).partition("RestoreError: this job cannot be")[2]
     assert not list(tmp_path.glob("snapshots/*/step-*"))
 
 

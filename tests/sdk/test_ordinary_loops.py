@@ -58,8 +58,6 @@ def undisturbed(loop, loader):
 def why_not_exact(loop, loader, fault):
     """Return a part of the line that excuses a resume; None: it has to be exact."""
     moment, step = fault
-    if loop is loops.from_zero and loader != "distributed" and step > loops.BATCHES:
-        return "its count of epochs"
     if loop is loops.by_division and moment != "in a step" and step % loops.BATCHES == 0:
         return "that code does not run again"
     if loop is loops.evaluates_within and moment != "in a step" and step % 3 == 0:
@@ -87,7 +85,7 @@ def test_losses_are_those_of_the_script_without_outrider(tmp_path, loop, loader)
         "by_run-worker-between epochs-4",
         "by_division-weighted-between steps-8",
         "by_sampler-distributed-in a step-8",
-        "from_zero-shuffled-in a step-6",
+        "from_zero-plain-in a step-6",
         "by_steps-buckets-between steps-8",
         "evaluates_within-eager-between steps-6",
         "seeds_each_epoch-shuffled-in a step-8",
@@ -119,7 +117,7 @@ def test_a_kill_changes_no_loss_without_a_word(tmp_path, loop, loader, moment, s
     else:
         assert losses == expected, lines
         assert not any("is not exact" in line for line in lines), lines
-    assert loop is loops.from_zero or len(losses) == loops.STEPS
+    assert len(losses) == loops.STEPS
 
 
 @pytest.mark.slow(quick=["{}-fault0"])

@@ -27,7 +27,7 @@ def training(folder, words, fault=None):
         if (folder / "own.pt").exists():
             done, weights = torch.load(folder / "own.pt")
             model.load_state_dict(weights)
-        run = outrider.attach(model=model, optimizer=optimizer, data=loader)
+        run = outrider.attach(model=model, optimizer=optimizer, data=loader, skips_batches=True)
         (run.continue_from if "continues" in words else run.resume)(done)
         first = 0 if "replays" in words else run.next_step if "leaves" in words else done
         for epoch in range(first // 4, 3):

@@ -113,7 +113,7 @@ def test_a_url_is_no_folder_for_snapshots(tmp_path, monkeypatch, url):
     assert status == 1 and said(lines, "RestoreError", "OUTRIDER_ARCHIVE")
     without_restore = training(4, restore=lambda _: None)
     status, _, more = attempt(tmp_path, without_restore, OUTRIDER_SNAPSHOTS=url)
-    assert status == 0 and said(more, "nothing is saved", "OUTRIDER_ARCHIVE")
+    assert status == 1 and said(more, "RestoreError", "OUTRIDER_ARCHIVE")
     assert not said(lines + more, "MADEUP")
     assert RankIdentity(root=url).root is None
     with pytest.raises(ValueError, match="OUTRIDER_ARCHIVE"):
@@ -218,19 +218,18 @@ def test_plain_values_in_extra_come_back_in_the_scripts_own_objects(tmp_path):
         ({"best": 1.0, "log": [object()]}, "`extra['log']`"),
     ],
 )
-def test_what_cannot_be_saved_of_extra_is_named_and_the_rest_is_saved(tmp_path, extra, named):
+def test_what_cannot_be_saved_of_extra_is_refused(tmp_path, extra, named):
     status, _, lines = attempt(tmp_path, training(2, extra=extra))
-    assert status == 0 and said(lines, named, "is not saved")
-    assert attempt(tmp_path, training(0, extra=extra))[1][0][0] == 1
+    assert status == 1 and said(lines, named, "cannot be saved")
 
 
-def test_a_state_dict_that_fails_does_not_end_the_script(tmp_path):
+def test_a_state_dict_that_fails_is_refused(tmp_path):
     class Broken:
         def state_dict(self):
             raise KeyError("made up")
 
     status, _, lines = attempt(tmp_path, training(6, extra=Broken()))
-    assert status == 0 and said(lines, "`extra` (main)", "made up")
+    assert status == 1 and said(lines, "RestoreError", "`extra` (main)", "made up")
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """What is checked after a restore, the archive, and intervals of periodic snapshots."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -182,13 +183,13 @@ def test_automatic_interval_begins_by_measuring_a_snapshot(tmp_path, monkeypatch
     assert newest_step(tmp_path, "job") == 0
 
 
-def test_a_loop_that_does_not_call_its_scheduler_is_only_watched(tmp_path):
+def test_a_loop_that_does_not_call_its_scheduler_is_refused(tmp_path):
     with Job(tmp_path) as job:
-        steps = LoopSteps(job.run, [job.model], [torch.optim.lr_scheduler.LinearLR(job.optimizer)])
-        for _ in range(3):
+        steps = LoopSteps(job.run, [job.model], [SimpleNamespace(step=print)])
+        job.model(torch.eye(4))
+        steps.updated()
+        with pytest.raises(RestoreError, match="scheduler is not called"):
             job.model(torch.eye(4))
-            steps.updated()
-        assert job.run.finished == 2 and "scheduler is not called" in job.run.not_saved
 
 
 @pytest.mark.parametrize("shape", [(5,), (3, 4), (2, 1, 3, 2)])

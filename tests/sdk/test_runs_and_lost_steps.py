@@ -240,9 +240,9 @@ def test_ddp_that_regroups_its_gradients_after_a_restart_is_said(tmp_path, bucke
     assert is_said or rest[0][1] == whole[0][1][7:]
 
 
-@pytest.mark.slow(quick=["None"])
+@pytest.mark.slow
 @pytest.mark.parametrize("attached_as", ["scheduler", "extra", None])
-def test_a_scheduler_that_was_not_attached_is_said(tmp_path, attached_as):
+def test_a_scheduler_has_to_be_attached(tmp_path, attached_as):
     def train(record, steps):
         model = torch.nn.Linear(4, 1)
         optimizer = torch.optim.SGD(model.parameters())
@@ -254,9 +254,8 @@ def test_a_scheduler_that_was_not_attached_is_said(tmp_path, attached_as):
                 with run.step():
                     optimizer.step()
 
-    assert attempt(tmp_path, lambda record: train(record, 2))[2] == []
-    lines = attempt(tmp_path, lambda record: train(record, 4), 2)[2]
-    assert any("pass it as `scheduler=`" in line for line in lines) == (attached_as is None)
+    status, _, lines = attempt(tmp_path, lambda record: train(record, 2))
+    assert status == any("as `scheduler=`" in line for line in lines) == (attached_as is None)
 
 
 @pytest.mark.slow
@@ -375,7 +374,7 @@ def test_steps_that_a_closed_run_could_not_write_are_counted_and_trained_again(
     tmp_path, has_room_for_records
 ):
     status, _, lines = attempt(tmp_path, on_full_disk(5, has_room_for_records=has_room_for_records))
-    assert status == 0 and said(lines, "step 9 failed", "No space left")
+    assert status == 1 and said(lines, "the last step, 9, is not saved", "No space left")
     status, steps, lines = attempt(tmp_path, on_full_disk(None))
     assert (status, steps) == (0, [*range(4, 10)])
     assert said(lines, "had finished step 9", ": 6 steps are lost")

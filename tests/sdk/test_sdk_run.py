@@ -632,23 +632,14 @@ def test_periodic_snapshot_outlasts_an_agent_that_connects_during_its_copy(job, 
     assert newest_step(tmp_path / "snapshots", "j") == 2
 
 
-def test_broken_storage_does_not_stop_the_training(job, tmp_path, caplog):
+def test_broken_storage_does_not_stop_a_restart(job, tmp_path, caplog):
     (tmp_path / "snapshots").write_text("not a folder")
     with caplog.at_level(logging.WARNING, "outrider"):
-        script = job(rank(tmp_path), save_every_steps=1)
+        script = job(rank(tmp_path, attempt=2), save_every_steps=1)
         script.train(5)
         script.run.close()
     assert script.run.finished == 4
     assert len([record for record in caplog.records if "failed" in record.message]) == 1
-
-
-def test_a_state_that_cannot_be_saved_does_not_stop_the_training(job, tmp_path, caplog):
-    script = job(rank(tmp_path), save_every_steps=1)
-    script.data.state_dict = lambda: {"position": object()}
-    with caplog.at_level(logging.WARNING, "outrider"):
-        script.train(3)
-    assert script.run.finished == 2
-    assert "cannot be saved" in caplog.text
 
 
 def test_a_failing_data_position_does_not_stop_the_training(job, caplog):
@@ -657,7 +648,7 @@ def test_a_failing_data_position_does_not_stop_the_training(job, caplog):
     with caplog.at_level(logging.WARNING, "outrider"):
         script.train(3)
     assert script.run.finished == 2
-    assert caplog.text.count("its position is not saved") == 1
+    assert caplog.text.count("state_dict() failed") == 1
 
 
 def test_reconnects_to_an_agent_that_starts_late_and_restarts(job, tmp_path):

@@ -1,12 +1,11 @@
 """Identity of a rank from its environment, and checks of the snapshots' folder."""
 
-import os
 from pathlib import Path
 
 import pytest
 
 from outrider.base import rank_environment
-from outrider.sdk.settings import RankIdentity, why_not_writable
+from outrider.sdk.settings import RankIdentity
 
 
 def test_reads_the_identity_from_the_environment(tmp_path):
@@ -39,7 +38,7 @@ def test_logs_and_ignores_invalid_values(sdk_log):
     )
     assert (identity.rank, identity.root) == (0, None)
     text = "\n".join(sdk_log())
-    assert "RANK='two'" in text and "OUTRIDER_JOB" in text
+    assert "RANK='two'" in text and "OUTRIDER_JOB" in identity.root_refused
 
 
 @pytest.mark.parametrize(
@@ -111,22 +110,3 @@ def test_warns_if_snapshots_are_stored_under_a_launchers_job_name(tmp_path, sdk_
     assert "slurm-7" in line and "OUTRIDER_JOB" in line
     RankIdentity.from_environment(environment | {"OUTRIDER_JOB": "llm"})
     assert len(sdk_log()) == 1
-
-
-def test_names_the_folder_that_cannot_be_written(tmp_path, monkeypatch):
-    assert why_not_writable(tmp_path) == why_not_writable(tmp_path / "a" / "b") == ""
-    assert not (tmp_path / "a").exists()
-    (tmp_path / "file").touch()
-    assert "not a folder" in why_not_writable(tmp_path / "file" / "x")
-    monkeypatch.setattr(os, "access", lambda path, mode: False)
-    assert str(tmp_path) in why_not_writable(tmp_path / "a")
-
-
-def test_warns_about_an_unusable_folder_before_the_first_snapshot(tmp_path, sdk_log):
-    torch = pytest.importorskip("torch")
-    import outrider
-
-    (tmp_path / "file").touch()
-    run = outrider.attach(model=torch.nn.Linear(1, 1), place=RankIdentity(root=tmp_path / "file"))
-    run.close()
-    assert [line for line in sdk_log() if "OUTRIDER_SNAPSHOTS" in line and "not a folder" in line]

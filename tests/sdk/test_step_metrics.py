@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.watch import loader_time
 from outrider.sdk.watch.progress import to_number
 
@@ -75,20 +74,3 @@ def test_only_a_fetch_of_this_thread_is_data_time_and_a_nested_one_counts_once()
     list(outer)
     assert len(loader_time.fetches_since(began)) == 2
     assert loader_time.seconds_after([(40, 90), (10, 30), (0, 5)], 20) == pytest.approx(60e-9)
-
-
-def test_warns_once_about_a_data_loader_without_a_position(sdk_log):
-    torch = pytest.importorskip("torch")
-    loader = torch.utils.data.DataLoader([1, 2, 3])
-    state = TrainingState(
-        model=None,
-        optimizer=None,
-        scheduler=None,
-        scaler=None,
-        data=loader,
-        sampler=None,
-        extra=None,
-    )
-    assert [state.record_step_end() for _ in range(3)] == [(None, None)] * 3
-    (line,) = sdk_log()
-    assert "DataLoader" in line and "from the beginning" in line and "StatefulDataLoader" in line

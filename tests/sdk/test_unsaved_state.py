@@ -106,7 +106,7 @@ CHANGING = {
 def test_an_object_that_changes_is_named_once_unless_it_is_attached(tmp_path, kind):
     status, _, lines = attempt(tmp_path / "a", training(*CHANGING[kind]))
     (line,) = named(lines)
-    assert status == 0
+    assert status == ("generator" not in line)
     assert kind in line and line.count("holder.value") == 2
     assert not named(attempt(tmp_path / "b", training(*CHANGING[kind], attached=True))[2])
 

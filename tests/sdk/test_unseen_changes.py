@@ -116,9 +116,9 @@ def test_updates_without_the_optimizer_are_reported_and_not_saved(job, tmp_path,
         with job.run.step():
             job.weight.data.add_(1)
     assert any("the steps after step 1 are not saved" in line for line in sdk_log())
-    job.run.close()
+    with pytest.raises(SnapshotError, match="the last step, 1, is not saved"):
+        job.run.close()
     assert newest_step(tmp_path, "j") is None
-    assert any("the last step is not saved" in line for line in sdk_log())
 
 
 def test_steps_that_only_accumulate_gradients_leave_the_last_update_to_be_saved(job, sdk_log):

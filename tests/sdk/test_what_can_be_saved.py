@@ -17,7 +17,7 @@ from support.time_limits import LONG
 import outrider
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.watch import compute_timer
-from outrider.snapshots import replicas
+from outrider.snapshots import RestoreError, replicas
 from outrider.snapshots.restore import newest_step
 
 FAST = dataclasses.replace(LONG, poll_seconds=0.005, hold_seconds=1.0)
@@ -222,14 +222,14 @@ class WithAnEmptyExtraState(torch.nn.Linear):
         assert state is None if self.extra is None else state.equal(self.extra)
 
 
-def test_only_watches_a_layer_whose_extra_state_is_filled_by_its_first_pass(attach):
+def test_refuses_a_layer_whose_extra_state_is_filled_by_its_first_pass(attach):
     model = WithAnEmptyExtraState(4, 4)
     model.extra = torch.empty(0, dtype=torch.uint8)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     run = attach(model=model, optimizer=optimizer)
     model.extra = torch.ones(2, dtype=torch.uint8)
-    train(run, model, optimizer, steps=2)
-    assert "_extra_state is computed" in run.not_saved
+    with pytest.raises(RestoreError, match="_extra_state is computed"):
+        train(run, model, optimizer, steps=1)
 
 
 @pytest.mark.slow

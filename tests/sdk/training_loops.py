@@ -54,6 +54,10 @@ def _loader(dataset=None, **options):
     return StatefulDataLoader(Augmented() if dataset is None else dataset, 2, **options)
 
 
+def _plain(dataset=None, **options):
+    return torch.utils.data.DataLoader(Augmented() if dataset is None else dataset, 2, **options)
+
+
 LOADERS = {
     "in order": _loader,
     "shuffled": lambda: _loader(shuffle=True),
@@ -64,6 +68,15 @@ LOADERS = {
     "buckets": lambda: StatefulDataLoader(Augmented(), batch_sampler=Buckets()),
     "stream": lambda: _loader(Stream()),
     "worker": lambda: _loader(torch.rand(8, 3), sampler=Eager(), num_workers=1),
+    "plain": lambda: _plain(shuffle=True),
+    "plain, own generator": lambda: _plain(
+        shuffle=True, generator=torch.Generator().manual_seed(5)
+    ),
+    "plain, buckets": lambda: torch.utils.data.DataLoader(Augmented(), batch_sampler=Buckets()),
+    "plain, stream": lambda: _plain(Stream()),
+    "plain, kept worker": lambda: _plain(
+        torch.rand(8, 3), shuffle=True, num_workers=1, persistent_workers=True
+    ),
 }
 
 

@@ -224,8 +224,7 @@ class Resumer:
         tree, facts, _ = contents
         is_comparable = "run" in facts and facts["slot"] == self._identity.slot
         fits = not saved.is_resharded and not (
-            is_comparable
-            and run_identity.differences(facts["run"], here["run"], self._arguments)[0]
+            is_comparable and run_identity.differences(facts["run"], here["run"], self._arguments)
         )
         if fits:
             live = self._state.trained()
@@ -479,16 +478,9 @@ class Resumer:
         assert identity.root is not None
         is_comparable = "run" in saved and saved["slot"] == identity.slot
         why = ""
-        credentials: list[str] = []
         if is_comparable:
-            why, credentials = run_identity.differences(saved["run"], here["run"], self._arguments)
+            why = run_identity.differences(saved["run"], here["run"], self._arguments)
         if on_all_ranks(not why, identity.world):
-            if credentials:
-                info(
-                    f"the run is continued with another value in {', '.join(credentials)}, which "
-                    "is taken for a credential. For a new run, set OUTRIDER_JOB to another name",
-                    always=identity.slot == 0,
-                )
             return
         text = (
             f"step {saved['step']} in {job_folder(identity.root, identity.job)} was saved by a run "

@@ -52,10 +52,10 @@ def _not_restored(state: TrainingState, loop: LoopState, resume: RestoredLoop) -
         yield "the ranks' random generators"
     if state.not_in_snapshot:
         yield f"`extra` ({', '.join(map(str, state.not_in_snapshot))}), which was not saved"
-    if state.has_unattached_scheduler():
-        yield "the optimizer's scheduler (pass it as `scheduler=`)"
     positions = loader_positions.positions_in(resume.position)
-    if any("_snapshot" in position for position in positions):
+    if any("_snapshot" in position for position in positions) or (
+        positions and getattr(state.data, "num_workers", 0)
+    ):
         yield "the random generators of the loader's workers"
     if any(map(is_replayed, positions)):
         yield "the state of the stream, which is read again up to its position"
@@ -71,5 +71,4 @@ def _not_restored(state: TrainingState, loop: LoopState, resume: RestoredLoop) -
     elif state.data is None or resume.position is None:
         yield "a position in the data; the script's other variables"
     else:
-        epochs = "its count of epochs and " if resume.end.get("counted_epoch") is None else ""
-        yield f"the script's other variables, such as {epochs}the index of `enumerate(loader)`"
+        yield "the script's other variables, such as the index of `enumerate(loader)`"

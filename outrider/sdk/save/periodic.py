@@ -222,12 +222,15 @@ class PeriodicSnapshots:
     def final_request(
         self, writers: frozenset[int], replica: int | None, own: OwnRecord | None
     ) -> WriteRequest | None:
-        """Copy the last step of a run that ends; None: this rank need not write it, or cannot.
+        """Copy the last step of a run that ends; None: this rank need not write it.
 
         Args:
             writers: by the last comparison.
             replica: the one of them that had this rank's state; None: the last step was compared.
             own: this rank's record of the last step, if it has one.
+
+        Raises:
+            SnapshotError, RuntimeError: it cannot be copied.
         """
         context = self._context
         step = context.progress.boundary.step
@@ -238,13 +241,7 @@ class PeriodicSnapshots:
             own is None or replica is None or not self._has_diverged(spec, own, replica)
         ):
             return None
-        try:
-            label = context.copier.copy(
-                FINAL, seconds=0, queue_seconds=_QUEUE_SECONDS, is_last=True
-            )
-        except (SnapshotError, RuntimeError) as error:  # RuntimeError: of an attached object
-            info(f"the last step is not saved: {error}", always=True)
-            return None
+        label = context.copier.copy(FINAL, seconds=0, queue_seconds=_QUEUE_SECONDS, is_last=True)
         request = replace(self._request(label, writers, None), spec=spec, node=context.node_files)
         seconds = context.options.limits.patience_seconds
         return replace(request, cause=FINAL, deadline=time.monotonic() + seconds)

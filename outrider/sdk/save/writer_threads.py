@@ -160,11 +160,12 @@ class SnapshotWriter:
         self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
         return True
 
-    def write_here(self, request: WriteRequest) -> None:
+    def write_here(self, request: WriteRequest) -> WriteResult | None:
         """Write a copy in the calling thread: an interpreter that is ending starts no new one."""
-        if (area := self._copier.pin_copy(request.label)) is not None:
-            self._computing.add(threading.current_thread())
-            self._run(area, request)
+        if (area := self._copier.pin_copy(request.label)) is None:
+            return None
+        self._computing.add(threading.current_thread())
+        return self._run(area, request)
 
     def results(self) -> list[WriteResult]:
         """Return the results since the last call."""
@@ -173,7 +174,7 @@ class SnapshotWriter:
             found.append(self._results.popleft())
         return found
 
-    def _run(self, area: CopyArea, request: WriteRequest) -> None:
+    def _run(self, area: CopyArea, request: WriteRequest) -> WriteResult:
         began = time.monotonic()
         manifest = None
         error = ""
@@ -214,16 +215,16 @@ class SnapshotWriter:
             self._committed = manifest.parent.name
         if manifest is not None and request.cause == "periodic":
             self.last_seconds = seconds
-        self._results.append(
-            WriteResult(
-                request=request,
-                seconds=seconds,
-                manifest=manifest,
-                error=error,
-                reason=reason,
-                is_storage_error=is_storage_error,
-            )
+        result = WriteResult(
+            request=request,
+            seconds=seconds,
+            manifest=manifest,
+            error=error,
+            reason=reason,
+            is_storage_error=is_storage_error,
         )
+        self._results.append(result)
+        return result
 
 
 def _private_copy(area: CopyArea, request: WriteRequest) -> tuple[CopyArea, WriteRequest]:

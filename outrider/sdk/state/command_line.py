@@ -1,34 +1,38 @@
 """Compare the command lines of two starts without storing or printing a value.
 
-Any argument may hold a secret, so a snapshot has salted digests only. Each argument has two: one of
-its text without the parts that may be credentials, and a short one of all of it. A difference in
-the first is another run. A difference in the second alone is a rotated credential.
-
-What may be a credential is recognized by its form, under any name: text that is not made of words,
-numbers and paths, and the user and password in a URL. The last word of a name counts too.
+Any argument may hold a secret, so a snapshot has salted digests only. Every argument counts, except
+those that differ between two starts of one run, and secrets under their well-known names.
 """
 
+import contextlib
 import hashlib
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Final, NamedTuple
 
 #: Options that differ between two starts of one run.
 _PER_START_KEY: Final = re.compile(
     r"(?:local|node|global|machine)_?rank|rank|master_(?:addr|address|port)|dist_url"
-    r"|init_method|rdzv\w*|(?:auto_?)?resume\w*"
+    r"|rdzv\w*|(?:auto_?)?resume\w*"
 )
 #: Names of secrets. Not even a digest is stored: that of a weak password could be searched for.
-_SECRET: Final = re.compile(r"[\w.]*(?:token|secret|password|passwd|passphrase|api_?key)")
-#: Names of what is often a credential.
-_CREDENTIAL: Final = re.compile(
+_SECRET: Final = re.compile(
+    r"(?:\w+\.)*(?:(?:(?:hf|hub|push_to_hub|use_auth|auth|access|api|aws_session)_)?token"
+    r"|(?:db_)?password|passwd|passphrase|(?:client_)?secret|secret_key|wandb_key"
+    r"|(?:\w+_)?api_?key|aws_access_key_id|aws_secret_access_key)"
+)
+#: What else the formats before 6 have left out.
+_NOT_IN_FORMAT_5: Final = re.compile(
+    r"init_method|[\w.]*(?:token|secret|password|passwd|passphrase|api_?key)"
+)
+_ONE_VALUE_IN_FORMAT_5: Final = re.compile(
     r"[\w.]*(?:key|auth|authorization|credentials?)|(?:[\w.]*[_.])?(?:pass|pwd?|creds?|login|pin)"
 )
 _OPTION: Final = re.compile(r"--[a-z][a-z\d_.-]*|-[A-Za-z]")
 _USER_IN_URL: Final = re.compile(r"(?<=://)(?:[^\s/:]*:\S*|[^\s/]*)@")
 #: A signed URL has a date beside its signature, and both change.
 _SIGNED_QUERY: Final = re.compile(r"""(?i)\?(?:[^\s?"']*[&-])?sig(?:nature)?=[^\s"']*""")
-_SEPARATORS: Final = re.compile(r"""([\s,;&?=:"'{}()\[\]]+)""")
 #: A word, perhaps with a short number (`resnet50`, `DeepSeek`, `8x7B`), or a number.
 _WORD: Final = re.compile(
     r".{0,4}|(?:[a-z]{1,20}|[A-Z]{1,4}[a-z]{0,15}|(?:[A-Z][a-z]{2,15}){2,4})"
@@ -36,12 +40,16 @@ _WORD: Final = re.compile(
     r"|\d{1,19}(?:[eE]\d*|[a-zA-Z]{1,3})?"
 )
 _WORD_BREAKS: Final = re.compile(r"[-_./+]")
-_PATH: Final = re.compile(r"(?:\.{1,2}|~|/[a-z_]+\d{0,2})/.*|[\w./-]+\.[a-z]{2,11}")
-_HIDDEN: Final = "*"
 _ARGUMENTS_MAX: Final = 256
-_SETTING_DIGEST_BYTES: Final = 6
-#: Enough to notice a rotation, and too few to tell which of many guesses is the value.
-_WHOLE_DIGEST_BYTES: Final = 2
+_DIGEST_BYTES: Final = 6
+#: Formats 2 to 5 end each entry with a digest of this size of the whole argument.
+_FORMAT_5_DIGEST_BYTES: Final = 2
+#: Files of these kinds are taken for configuration under any option; others only under these.
+_CONFIGURATION_FILE: Final = re.compile(r".*\.(?:ya?ml|toml|gin|ini|cfg|conf)")
+_CONFIGURATION_OPTION: Final = re.compile(
+    r"argument 1|-c|.*(?:config|conf|cfg|recipe|deepspeed)(?:[_-]?(?:file|path))?"
+)
+_CONFIGURATION_BYTES_MAX: Final = 1 << 20
 
 
 class Argument(NamedTuple):
@@ -49,86 +57,87 @@ class Argument(NamedTuple):
 
     Attributes:
         label: what a message may call it: the option's name, or its position.
-        setting: name and value, without what may be a credential.
     """
 
     label: str
-    setting: str
-    whole: str
+    name: str
+    value: str
 
 
-class CommandLineChanges(NamedTuple):
-    """`settings`: how the command line differs; empty: it does not. `credentials`: their labels."""
-
-    settings: str
-    credentials: list[str]
-
-
-def parse(words: Sequence[str]) -> list[Argument]:
+def parse(words: Sequence[str], *, before_format_6: bool = False) -> list[Argument]:
     """Return the arguments that identify a run, from the words after the script's name."""
     found: list[Argument] = []
     option = ""
-    kept = list(kept_words(words))
+    kept = list(kept_words(words, before_format_6=before_format_6))
     for index, (position, word) in enumerate(kept):
         name, equals, value = word.partition("=")
         if _is_option(word):
             option = "" if equals else name
             if equals or index + 1 == len(kept) or _is_option(kept[index + 1][1]):
-                found.append(_argument(name, name, value))
+                found.append(Argument(name, name, value))
         elif not option and value.strip("=") and _is_name(name):
-            found.append(_argument(name, name, value))
+            found.append(Argument(name, name, value))
         else:
-            found.append(_argument(option or f"argument {position}", option, word))
-            if _names_credential(option):  # it has one value
+            found.append(Argument(option or f"argument {position}", option, word))
+            if before_format_6 and _ONE_VALUE_IN_FORMAT_5.fullmatch(_normalized(option)):
                 option = ""
+    if not before_format_6:
+        found = [
+            argument._replace(value=_SIGNED_QUERY.sub("", _USER_IN_URL.sub("", argument.value)))
+            for argument in found
+            if not (_normalized(argument.name) == "init_method" and "://" in argument.value)
+        ]
     if rest := found[_ARGUMENTS_MAX:]:
-        _, settings, wholes = map("\0".join, zip(*rest, strict=True))
-        found[_ARGUMENTS_MAX:] = [Argument("one of the last arguments", settings, wholes)]
+        name, _, value = "\0".join(f"{x.name}\0{x.value}" for x in rest).partition("\0")
+        found[_ARGUMENTS_MAX:] = [Argument("one of the last arguments", name, value)]
     return found
 
 
-def digests(arguments: Iterable[Argument], salt: str) -> list[str]:
+def digests(arguments: Iterable[Argument], salt: str, size_bytes: int = _DIGEST_BYTES) -> list[str]:
     """Return what a snapshot stores of each argument."""
-    return [
-        f"{_digest(argument.setting, salt, _SETTING_DIGEST_BYTES)}"
-        f".{_digest(argument.whole, salt, _WHOLE_DIGEST_BYTES)}"
-        for argument in arguments
-    ]
+    return [_digest(f"{name}\0{value}", salt, size_bytes) for _, name, value in arguments]
 
 
-def compare(saved: Sequence[str], salt: str, arguments: Sequence[Argument]) -> CommandLineChanges:
-    """Return how these arguments differ from those whose `digests` were saved."""
-    here = digests(arguments, salt)
-    settings_before, settings = (
-        [digest.partition(".")[0] for digest in digests] for digests in (saved, here)
-    )
-    if settings == settings_before:
-        pairs = zip(arguments, saved, here, strict=True)
-        return CommandLineChanges(
-            "", list(dict.fromkeys(argument.label for argument, was, now in pairs if was != now))
-        )
-    new = dict.fromkeys(
-        argument.label
-        for argument, setting in zip(arguments, settings, strict=True)
-        if setting not in settings_before
-    )
-    if new:
-        return CommandLineChanges(f"the command line differs in {', '.join(new)}", [])
+def file_digests(arguments: Iterable[Argument]) -> dict[str, str]:
+    """Return by their labels the digests of the configuration files that arguments name."""
+    found: dict[str, str] = {}
+    for label, _, value in arguments:
+        is_named = _CONFIGURATION_OPTION.fullmatch(label) and value.endswith((".json", ".py"))
+        if is_named or _CONFIGURATION_FILE.fullmatch(value):
+            with contextlib.suppress(OSError, ValueError):
+                path = Path(value)
+                if path.is_file() and path.stat().st_size <= _CONFIGURATION_BYTES_MAX:
+                    text = found.get(label, "") + path.read_bytes().hex()
+                    found[label] = _digest(text, "", _DIGEST_BYTES)
+    return found
+
+
+def compare(saved: Sequence[str], salt: str, arguments: Sequence[Argument]) -> str:
+    """Return how these arguments differ from those whose `digests` were saved; empty: not."""
+    before = [digest.rpartition(".")[2] for digest in saved]
+    is_short = any("." in digest for digest in saved)
+    here = digests(arguments, salt, _FORMAT_5_DIGEST_BYTES if is_short else _DIGEST_BYTES)
+    if here == before:
+        return ""
+    pairs = zip(arguments, here, strict=True)
+    if new := dict.fromkeys(argument.label for argument, digest in pairs if digest not in before):
+        return f"the command line differs in {', '.join(new)}"
     if len(here) < len(saved):
-        return CommandLineChanges("the command line had further arguments", [])
-    return CommandLineChanges("the command line had these arguments in another order or number", [])
+        return "the command line had further arguments"
+    return "the command line had these arguments in another order or number"
 
 
-def kept_words(words: Iterable[str]) -> Iterator[tuple[int, str]]:
+def kept_words(words: Iterable[str], *, before_format_6: bool) -> Iterator[tuple[int, str]]:
     """Yield position and text of the words, except options that are left out and their values."""
     takes_value = False
+    secret = _NOT_IN_FORMAT_5 if before_format_6 else _SECRET
     for position, word in enumerate(words, 1):
         name, equals, _ = word.partition("=")
         key = _normalized(name)
         if takes_value and not (word.startswith("-") and (_is_option(word) or _is_setting(name))):
             takes_value = False
         elif (equals or word.startswith("-")) and (
-            _PER_START_KEY.fullmatch(key) or _SECRET.fullmatch(key)
+            _PER_START_KEY.fullmatch(key) or secret.fullmatch(key)
         ):
             takes_value = not equals
         else:
@@ -148,38 +157,6 @@ def _is_option(word: str) -> bool:
 
 def _is_name(text: str) -> bool:
     return bool(re.fullmatch(r"[-+~]*[A-Za-z_][\w./-]*", text)) and _is_setting(text.lower())
-
-
-def _names_credential(name: str) -> bool:
-    key = _normalized(name)
-    return bool(_SECRET.fullmatch(key) or _CREDENTIAL.fullmatch(key))
-
-
-def _argument(label: str, name: str, value: str) -> Argument:
-    shown = _HIDDEN if _names_credential(name) else _without_credentials(value)
-    return Argument(label, f"{name}\0{shown}", f"{name}\0{value}")
-
-
-def _without_credentials(value: str) -> str:
-    """Hide the fields of a value (a list, JSON, a URL) that may be credentials."""
-    parts = _SEPARATORS.split(_SIGNED_QUERY.sub("", _USER_IN_URL.sub("", value)))
-    fields: list[str] = []
-    for index in range(0, len(parts), 2):
-        field = parts[index]
-        is_assigned = index > 0 and bool({"=", ":"} & set(parts[index - 1]))
-        if is_assigned and _names_credential(parts[index - 2]):
-            field = _HIDDEN
-        elif field.startswith("//"):
-            if index and parts[index - 2].lower() in ("http", "https"):  # a webhook's path is a key
-                host, *path = field[2:].split("/")
-                field = "/".join(
-                    [host, *(segment if _is_setting(segment) else _HIDDEN for segment in path)]
-                )
-        elif not (_is_setting(field) or _PATH.fullmatch(field)):
-            field = _HIDDEN
-        if field and not (field == _HIDDEN and fields[-1:] == [_HIDDEN]):
-            fields.append(field)
-    return "\0".join(fields)
 
 
 def _is_setting(text: str) -> bool:

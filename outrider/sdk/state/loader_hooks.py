@@ -1,11 +1,10 @@
-"""Observe when a script iterates one of torchdata's `StatefulDataLoader`s.
+"""Observe when a script iterates a `StatefulDataLoader`, or a loader that is counted.
 
-The two methods are replaced in their classes, once, so that the script's own objects stay as they
+The methods are replaced in their classes, once, so that the script's own objects stay as they
 are. Loaders without an observer behave as before.
 """
 
 import contextlib
-import functools
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -16,7 +15,9 @@ from outrider.sdk.torch_patches import Function, Patch
 
 
 class Observer(Protocol):
-    """Is called in place of the plain methods."""
+    """Is called in place of the plain methods of `loader`, or of the one that it counts for."""
+
+    loader: Any
 
     def iterate(self, plain: Callable[[], Any]) -> Any:
         """Return the loader's iterator; `plain` makes it as torchdata does."""
@@ -30,18 +31,23 @@ class Observer(Protocol):
 #: By loader, and by iterator.
 observers: weakref.WeakKeyDictionary[Any, Observer] = weakref.WeakKeyDictionary()
 #: By the `id` of a data set, what fetches for an iterator that is still being made.
-_skipping: dict[int, Function] = {}
+skippers: dict[int, Function] = {}
 
 
 def can_observe(loader: Any) -> bool:
-    """Return whether this is a loader of a version of torchdata whose iteration is understood."""
+    """Return whether a loader is counted, or is torchdata's in a version that is understood."""
     module = sys.modules.get(Patch.STATEFUL_ITER.value.module)
-    return (
+    return scripts_loader(loader) is not loader or (
         issubclass(type(loader), getattr(module, "StatefulDataLoader", ()))
         and {"_iterator", "_initial_iter_for_state_dict", "next_iter_state"} <= vars(loader).keys()
         and torch_patches.install(Patch.STATEFUL_NEXT, _observed_next)
-        and torch_patches.install(Patch.STATEFUL_ITER, _observed_iter)
+        and torch_patches.install(Patch.STATEFUL_ITER, observed_iter)
     )
+
+
+def scripts_loader(loader: Any) -> Any:
+    """Return the loader that the script iterates: this one, or the one that it counts for."""
+    return getattr(loader, "__dict__", {}).get("counts_for", loader)
 
 
 def forget(observer: Observer) -> None:
@@ -53,19 +59,22 @@ def forget(observer: Observer) -> None:
 @contextlib.contextmanager
 def skipping(loader: Any, fetch: Function) -> Iterator[None]:
     """Call `fetch`, as an observer's, for the batches that a new iterator of the loader skips."""
-    _skipping[id(loader.dataset)] = fetch
+    skippers[id(loader.dataset)] = fetch
     try:
         yield
     finally:
-        del _skipping[id(loader.dataset)]
+        del skippers[id(loader.dataset)]
 
 
-def _observed_iter(plain: Function) -> Function:
+def observed_iter(plain: Function) -> Function:
+    """Return the replacement of a loader's `__iter__`."""
+
     def iterate(loader: Any) -> Any:
         observer = observers.get(loader)
         if observer is None:
             return plain(loader)
-        return observer.iterate(functools.partial(plain, loader))
+        is_counted = observer.loader is not loader
+        return observer.iterate(observer.loader.__iter__ if is_counted else lambda: plain(loader))
 
     return iterate
 
@@ -73,7 +82,7 @@ def _observed_iter(plain: Function) -> Function:
 def _observed_next(plain: Function) -> Function:
     def fetch(iterator: Any) -> Any:
         observer = observers.get(iterator)
-        if observer is None and _skipping and (skip := _skipping.get(id(iterator._dataset))):
+        if observer is None and skippers and (skip := skippers.get(id(iterator._dataset))):
             return skip(iterator, plain)
         return plain(iterator) if observer is None else observer.fetch(iterator, plain)
 

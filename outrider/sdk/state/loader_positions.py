@@ -91,6 +91,8 @@ def fitted(position: StateDict, loader: Any) -> StateDict:
                 "`data`, which begins the data again"
             )
         return position
+    if "_batch_size" in position:  # a counted loader converts its own
+        return position
     plain = _without_workers(position)
     if (samples := _samples(plain)) is not None and loader.batch_size:
         samples = (
@@ -134,7 +136,7 @@ def _workers(position: Mapping[str, Any]) -> int:
     return (
         int(position["_snapshot"]["_main_snapshot"]["_num_workers"])
         if "_snapshot" in position
-        else 0
+        else position.get("_stream_workers", 0)
     )
 
 

@@ -24,7 +24,7 @@ from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly, Passes
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
-from outrider.sdk.state.resume_conditions import open_conditions, shuffle_buffer
+from outrider.sdk.state.resume_conditions import open_conditions
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE
 from outrider.sdk.state.sample_order import Order
 from outrider.sdk.state.small_objects import SmallValues
@@ -54,6 +54,7 @@ class StepEndState(TypedDict, total=False):
         ahead: the generators before each batch that was fetched ahead.
         fetches: the arguments of `FetchedAhead`.
         batches: of the current pass of a loader that is not torchdata's.
+        most_fetches: see `Passes`.
         enumerated: the items that `Run.enumerate` has yielded in the current pass.
         at_start: digests of generators and small objects before a start that restored nothing.
         counters: see `EpochCounters.offsets`.
@@ -74,6 +75,7 @@ class StepEndState(TypedDict, total=False):
     ahead: list[RandomState]
     fetches: tuple[int | None, int, bool]
     batches: int
+    most_fetches: int
     enumerated: int
     at_start: list[bytes]
     counters: dict[str, int]
@@ -167,8 +169,10 @@ class LoopState:
         self._counted: CountedPasses | None = None
         if states is not None and not self.passes and CountedPasses.can_observe(state.data):
             self._counted = CountedPasses(state.data, self._undo_empty_epochs)
-        #: Sees every batch of the script's loop, unlike the observer that `note_start` may add.
+        #: Sees every batch of the script's loop, unlike the observer that `before_restore` may add.
         self._batches = self.passes or self._counted
+        if self._batches is not None:
+            self._batches.counters = EpochCounters()
         self._end: StepEndState = {}
         self.own = Moment("step", {}, {})
         self.own_steps = 0
@@ -229,6 +233,13 @@ class LoopState:
             observer.order = self.orders[len(self._observers)]
         self._observers.append(observer)
 
+    def keep_observers(self, loaders: Iterable[Any]) -> None:
+        """Forget all of a framework's loaders but these: it may make new ones for each epoch."""
+        kept = set(map(id, loaders))
+        for observer in [item for item in self._observers if id(item.source) not in kept]:
+            loader_hooks.forget(observer)
+            self._observers.remove(observer)
+
     def close(self) -> None:
         """Leave the loaders alone from now on."""
         self._parts = self._resume = None
@@ -276,6 +287,7 @@ class LoopState:
                 end["counters"] = counted.counters.offsets
         if (passes := self.passes) is not None:
             end["peeks"] = passes.peeks
+            end["most_fetches"] = passes.most_fetches
             end["leaves_passes"] = passes.leaves_passes
             is_sure = passes.ahead.is_sure
             if ahead and ahead[0].position is not None:
@@ -418,16 +430,25 @@ class LoopState:
             if "fetches" in end:
                 passes.ahead = FetchedAhead(*end["fetches"])
             passes.peeks = end.get("peeks", 0)
+            passes.most_fetches = end.get("most_fetches", 0)
 
-    def note_start(self) -> Moment:
-        """Return what the script has before a restore. If none follows, keep its digests."""
+    def before_restore(self) -> None:
+        """Observe what a loop needs to find its place again."""
+        if self.passes is not None:
+            self.passes.before_restore()
+        if self._states is None:
+            return
+        if self.framework and self._batches is not None:
+            self._batches.counters = None
         if not (self._batches or self.framework) and IteratorPasses.can_observe(self._state.data):
             self._counted = IteratorPasses(self._state.data, self._undo_empty_epochs)
-        if (counted := self.passes or self._counted) and not self.framework:
-            counted.counters = EpochCounters()
+            self._counted.counters = EpochCounters()
         if self._state.data is None and not (self.framework or self._generators.reseeds):
             hook = functools.partial(self._guarded, self._plain_pass_begins)
             plain_order.before_passes(self._state.given_data, hook)
+
+    def note_start(self) -> Moment:
+        """Return what the script has before a restore. If none follows, keep its digests."""
         now = Moment("step", self._random(), self._state.small.capture())
         self._at_start = list(map(_digest, [*now.random.items(), *now.small.items()]))
         return now
@@ -532,11 +553,6 @@ class LoopState:
     def _report_open_conditions(self, facts: ShardFacts) -> None:
         for condition in open_conditions(self._state, facts):
             self.report_inexact(condition)
-        if buffer := shuffle_buffer(self._state.data):
-            self.report_inexact(
-                f"the stream, which shuffles through a buffer ({buffer}), has that in its "
-                "position: otherwise the samples that were in it are skipped"
-            )
         if self._should_log and self._has_new_rate():
             warn_once(
                 "new rate",
@@ -578,7 +594,7 @@ class LoopState:
         if self._saved_index is None:
             raise RestoreError(
                 "run.enumerate() cannot tell at which batch `data` continues: attach a "
-                "StatefulDataLoader, or keep the index in `extra`"
+                "DataLoader, or keep the index in `extra`"
             )
         return 0 if self._saved_index == self._state.data_length() else self._saved_index
 
@@ -737,7 +753,7 @@ class LoopState:
             return ends_pass
         if self.passes is not None:
             # Of the code at an epoch's end, only the effect on attached objects can be undone.
-            is_done = "pass" in resume.moments or was_finished or state.has_unattached_scheduler()
+            is_done = "pass" in resume.moments or was_finished
             self.passes.has_left = ends_pass and is_done
             if self.passes.has_left:
                 return True
@@ -761,13 +777,13 @@ class LoopState:
         if count <= 1:
             return int(0 < length <= self.own_steps)
         if self.passes is None or not length:
-            raise unknown_epoch(self.own_steps, "`data` is no StatefulDataLoader with a length")
+            raise unknown_epoch(self.own_steps, "`data` is no DataLoader with a length")
         self._derived = DerivedEpoch(self.own_steps, self.passes.loader, length)
         epoch = self.passes.passes = self._derived.epoch
         if epoch > count:
             raise unknown_epoch(self.own_steps, f"{count} epochs have fewer batches")
-        if fabric_loaders.is_wrapped(self.passes.loader):
-            fabric_loaders.continue_count(self.passes.loader, epoch - 1)
+        if fabric_loaders.is_wrapped(self.passes.source):
+            fabric_loaders.continue_count(self.passes.source, epoch - 1)
         return epoch
 
 

@@ -1,4 +1,4 @@
-"""Track a script's epochs over its `StatefulDataLoader`, and resume in the middle of one.
+"""Track a script's epochs over its data loader, and resume in the middle of one.
 
 A loader's position holds nothing about the loop around it. A restarted script may come to the
 loader in the saved epoch, in the next one (it divides the step by the loader's length), or in the
@@ -53,17 +53,19 @@ class OrderOnly:
     """Observes a loader whose loop and position are a framework's: only its order is kept.
 
     Attributes:
+        source: what the script iterates: `loader`, or the one that it counts for.
         order: of the current pass; after a restore, of the saved one.
         loop: None until the run is attached.
     """
 
     def __init__(self, loader: Any, generators: RandomGenerators) -> None:
         self.loader = loader
+        self.source = loader_hooks.scripts_loader(loader)
         self.order: Order = {}
         self.loop: Loop | None = None
         self.generators = generators
-        generators.loader_generators += map(TorchState, own_generators(loader))
-        loader_hooks.observers[loader] = self
+        generators.loader_generators += map(TorchState, own_generators(self.source))
+        loader_hooks.observers[self.source] = self
         #: An iterator that was made before, and has drawn nothing yet if its sampler is lazy.
         self._unstarted = loader._initial_iter_for_state_dict
 
@@ -134,6 +136,8 @@ class Passes(OrderOnly):
         has_left: by its own checkpoint, the script is past the saved pass.
         counters: of a script that may take its epoch from a checkpoint of its own.
         begun_at: the batches that the current pass had before a restart, until its first step.
+        most_fetches: between the ends of two steps.
+        why_not_exact: what the loop does that no resume can repeat; empty: nothing is known.
     """
 
     loop: Loop
@@ -159,6 +163,8 @@ class Passes(OrderOnly):
         self.has_left = False
         self.counters: EpochCounters | None = None
         self.begun_at = 0
+        self.most_fetches = self._fetches = 0
+        self.why_not_exact = ""
         self._steps_since_fetch = 0
         self._trained_in_pass = False
         self._within_pass = False
@@ -191,8 +197,9 @@ class Passes(OrderOnly):
             self._check_epoch_advances(self._resumed)
         if self.counters and not (self._trained_in_pass and self._has_trained):
             self.counters.count(self.passes)
+        self.most_fetches = max(self.most_fetches, self._fetches)
         self._saved = None
-        self.begun_at = 0
+        self.begun_at = self._fetches = 0
         self._trained_in_pass = self._has_trained = True
         self._is_peeking = self.gave_nothing = False
         self._steps_since_fetch += 1
@@ -240,11 +247,14 @@ class Passes(OrderOnly):
     def iterate(self, plain: Callable[[], Any]) -> Any:
         """Make the iterator of the saved pass, or of a new one."""
         if self.counters and not self.has_epoch:
+            if self._saved is not None and self._returned and self._is_exhausted():
+                self.counters.count(self.passes)  # the saved pass had no batch left for a step
             self.counters.read()
         self._within_pass = False
         was_left = self.loader._iterator is not None and not self._is_exhausted()
         if was_left:
             self.ahead.dropped()
+            self._fetches = 0
         saved = self._saved
         if saved is not None and (not self._returned or was_left):  # it may only have peeked
             if self._returned:
@@ -279,6 +289,10 @@ class Passes(OrderOnly):
             iterator = self._replacement_for(iterator)
         if threading.get_ident() != self._thread:
             self.ahead.give_up()
+            self.why_not_exact = (
+                "another thread fetches from `data`, so its position is ahead of the steps: "
+                "prefetch with the loader's `num_workers`"
+            )
             return plain(iterator)
         if len(self._refetches) > 1:
             self.generators.apply(self._refetches.pop(0))
@@ -290,6 +304,18 @@ class Passes(OrderOnly):
         finally:
             if len(self._refetches) == 1:
                 self.generators.apply(self._refetches.pop())
+            self._fetches += 1
+            # Without the SDK, this is how a loop over a plain loader returns to its place.
+            is_unusual = self.source is not self.loader and self._fetches > self.most_fetches > 0
+            if (
+                is_unusual
+                and self.begun_at
+                and (self._fetches > self.begun_at or iterator._finished)
+            ):
+                self.why_not_exact = (
+                    "the loop skips the finished batches of its epoch, and so does the SDK: remove "
+                    "that code, or pass `skips_batches=True` to attach"
+                )
         if position is not None:
             self.ahead.fetched(position)
         return batch
@@ -329,11 +355,11 @@ class Passes(OrderOnly):
         if self.has_epoch or not fabric_loaders.loop_begins_at_zero():
             epoch = saved_epoch + (self.has_left or (self.divided == 0 and not self.has_epoch))
             self._sampler.set_epoch(epoch)
-            fabric_loaders.continue_count(self.loader, epoch)
+            fabric_loaders.continue_count(self.source, epoch)
 
     def _return_to(self, saved: LoaderPosition) -> Any:
         """Return an iterator for the script's epoch; None: that is a later one than was saved."""
-        if saved.epoch is not None and fabric_loaders.is_wrapped(self.loader):
+        if saved.epoch is not None and fabric_loaders.is_wrapped(self.source):
             self._continue_epochs_of_fabric(saved.epoch)
         epoch = self._epoch()
         shift = 0 if epoch is None or saved.epoch is None else epoch - saved.epoch

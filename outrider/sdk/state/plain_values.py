@@ -41,7 +41,7 @@ class PlainValues:
             if key in self._left_out:
                 continue
             if why := _why_not_plain(value):
-                _refuse(f"`extra[{key!r}]`", why)
+                warn_once(f"extra {key!r}", f"`extra[{key!r}]` is not saved any more: {why}")
             else:
                 items[key] = value
         return {"items": items}
@@ -62,16 +62,16 @@ class PlainValues:
                 container[key] = _restored(present.get(key), saved_value)
 
 
-def extra_objects(extra: Any) -> dict[str, Any]:
-    """Return what is saved of `extra` by name, and log what cannot be saved."""
+def extra_objects(extra: Any, reasons: list[str]) -> dict[str, Any]:
+    """Return what is saved of `extra` by name; `reasons` gets why anything is not."""
     if extra is None:
         return {}
     if isinstance(extra, FrameworkExtra):
-        return {**extra.objects, **extra_objects(extra.script)}
+        return {**extra.objects, **extra_objects(extra.script, reasons)}
     if hasattr(extra, "state_dict") or is_generator(extra):
         return {"main": _with_state_dict(extra)}
     if not isinstance(extra, Mapping | Sequence) or isinstance(extra, str | bytes):
-        _refuse("`extra`", f"a {type(extra).__name__} has no state_dict")
+        reasons.append(f"`extra` is a {type(extra).__name__}, which has no state_dict")
         return {}
     is_mutable = isinstance(extra, MutableMapping | list)
     items = _items(extra)
@@ -81,9 +81,11 @@ def extra_objects(extra: Any) -> dict[str, Any]:
         if hasattr(item, "state_dict") or is_generator(item):
             objects[key if isinstance(extra, Mapping) else str(key)] = _with_state_dict(item)
         elif not is_mutable:
-            _refuse(f"`extra[{key!r}]`", f"a restore cannot write into a {type(extra).__name__}")
+            reasons.append(
+                f"`extra[{key!r}]`: a restore cannot write into a {type(extra).__name__}"
+            )
         elif why := _why_not_plain(item):
-            _refuse(f"`extra[{key!r}]`", why)
+            reasons.append(f"`extra[{key!r}]`: {why}")
         else:
             continue
         left_out.add(key)
@@ -108,14 +110,6 @@ def _why_not_plain(value: Any) -> str:
     except (SnapshotError, TypeError, RecursionError) as error:
         return str(error).removeprefix("value: ")
     return ""
-
-
-def _refuse(name: str, why: str) -> None:
-    warn_once(
-        name,
-        f"{name} is not saved, and starts over after a restart: {why}. `extra` takes objects with "
-        "state_dict and load_state_dict, and a dict of numbers, text, tensors, lists and dicts",
-    )
 
 
 def _restored(live: Any, saved: Any) -> Any:

@@ -1,13 +1,10 @@
 """Detect conditions that an exact resume depends on, beyond the state that is restored."""
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.manifest import ShardFacts
-
-#: Parts of a stream that are searched.
-_STAGES_MAX: Final = 64
 
 
 def open_conditions(state: TrainingState, saved: ShardFacts) -> Iterator[str]:
@@ -34,32 +31,6 @@ def open_conditions(state: TrainingState, saved: ShardFacts) -> Iterator[str]:
             "another way than later ones, which changes last bits. `find_unused_parameters=True` "
             "keeps one order"
         )
-
-
-def shuffle_buffer(loader: Any) -> str:
-    """Return the name of a part of a loader's stream that shuffles through a buffer, or empty.
-
-    A stream that keeps a position of its own is not read again from its start, and libraries leave
-    the buffer out of that position: it may hold gigabytes.
-    """
-    stream = getattr(loader, "__dict__", {}).get("dataset")
-    stages = [stream] if hasattr(type(stream), "state_dict") else []
-    for stage in stages:
-        attributes = getattr(stage, "__dict__", {})
-        if "shuffl" in type(stage).__name__.lower() and "buffer_size" in attributes:
-            return type(stage).__name__
-        values = (item for value in attributes.values() for item in _items(value))
-        inner = [
-            value
-            for value in values
-            if hasattr(type(value), "__iter__") and hasattr(value, "__dict__")
-        ]
-        stages += inner[: _STAGES_MAX - len(stages)]
-    return ""
-
-
-def _items(value: Any) -> list[Any]:
-    return value[:_STAGES_MAX] if type(value) is list else [value]
 
 
 def _regroups_gradients(model: Any) -> bool:

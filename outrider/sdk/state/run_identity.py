@@ -17,8 +17,11 @@ CONTINUE_VARIABLE: Final = "OUTRIDER_CONTINUE"
 #: Format 1 has the words of the command line, and format 2 digests of its arguments. A shard of
 #: format 3 may have trained tensors outside the model, and the count of `Run.enumerate`.
 #: One of format 4 may have the script's counters of epochs, and one of format 5 whether the script
-#: clears its optimizer's state.
-FORMAT: Final = 5
+#: clears its optimizer's state. Format 6 has one digest of each argument, those of configuration
+#: files, and may have the position of a plain loader.
+FORMAT: Final = 6
+#: Programs that start a worker with arguments of their own.
+_WORKERS: Final = ("ray/_private/workers/default_worker.py", "/ipykernel_launcher.py")
 #: Format 1 has a digest in place of a longer word, and one of all further words.
 _WORD_LENGTH_MAX: Final = 200
 _WORDS_MAX: Final = 255
@@ -27,6 +30,11 @@ _GROUPS_MAX: Final = 16
 _SHOWN_MAX: Final = 4
 #: How an optimizer computes, not what.
 _KERNEL_CHOICES: Final = ("foreach", "fused", "capturable", "differentiable")
+
+
+def own_arguments(command: Sequence[str]) -> list[str]:
+    """Return a command line, without the arguments if they are a framework's."""
+    return list(command[:1] if "".join(command[:1]).endswith(_WORKERS) else command)
 
 
 def describe(
@@ -39,6 +47,7 @@ def describe(
         arguments: the command line, with the script.
     """
     salt = os.urandom(_SALT_BYTES).hex()
+    parsed = command_line.parse(arguments[1:])
     settings: dict[str, str] = {}
     groups: dict[str, str] = {}
     for name, optimizer in optimizers.items():
@@ -56,15 +65,14 @@ def describe(
         "number": number,
         "command": [os.path.basename(word) for word in arguments[:1]],
         "salt": salt,
-        "arguments": command_line.digests(command_line.parse(arguments[1:]), salt),
+        "arguments": command_line.digests(parsed, salt),
+        "files": command_line.file_digests(parsed),
         "optimizer": settings,
         "groups": groups,
     }
 
 
-def differences(
-    saved: RunFacts, here: RunFacts, arguments: Sequence[str]
-) -> command_line.CommandLineChanges:
+def differences(saved: RunFacts, here: RunFacts, arguments: Sequence[str]) -> str:
     """Return how this start differs from the run that saved a state, without a value of either.
 
     Args:
@@ -82,24 +90,25 @@ def differences(
         was, now = ("".join(run["command"][:1]) for run in (saved, here))
         found.append(f"the script was {was}, here {now}")
     if "arguments" in saved:
-        changes = command_line.compare(
-            saved["arguments"], saved["salt"], command_line.parse(arguments[1:])
-        )
+        parsed = command_line.parse(arguments[1:], before_format_6=saved["format"] < 6)
+        changes = command_line.compare(saved["arguments"], saved["salt"], parsed)
     else:
         changes = _changes_since_format_1(saved["command"][1:], arguments[1:])
-    found += filter(None, [changes.settings])
-    return changes._replace(settings="; ".join(found[-_SHOWN_MAX:]))
+    files = here.get("files", {})
+    edited = [
+        label for label, was in saved.get("files", {}).items() if files.get(label, was) != was
+    ]
+    found += [changes] if changes else [f"the file of {label} was edited" for label in edited]
+    return "; ".join(found[-_SHOWN_MAX:])
 
 
-def _changes_since_format_1(
-    saved: Sequence[str], words: Sequence[str]
-) -> command_line.CommandLineChanges:
-    kept = [word for _, word in command_line.kept_words(words)]
+def _changes_since_format_1(saved: Sequence[str], words: Sequence[str]) -> str:
+    kept = [word for _, word in command_line.kept_words(words, before_format_6=True)]
     shortened = [word if len(word) <= _WORD_LENGTH_MAX else _digest(word) for word in kept]
     if rest := shortened[_WORDS_MAX:]:
         shortened[_WORDS_MAX:] = [_digest(" ".join(rest))]
-    before = command_line.digests(command_line.parse(saved), "")
-    return command_line.compare(before, "", command_line.parse(shortened))
+    before = command_line.digests(command_line.parse(saved, before_format_6=True), "")
+    return command_line.compare(before, "", command_line.parse(shortened, before_format_6=True))
 
 
 def continues_any() -> bool:

@@ -114,7 +114,7 @@ def drawing(
         generators.apply(order.get("loader", {}))
     elif is_stream:
         order["loader"] = before
-    elif not hasattr(sampler, "state_dict"):
+    elif "counts_for" in vars(loader) or not hasattr(sampler, "state_dict"):
         vars(holder)[name] = stand_in  # the loader forbids `setattr`
     try:
         yield stand_in

@@ -9,8 +9,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
 
-from outrider.sdk.log import info, warn_once
+from outrider.sdk.log import info
 from outrider.sdk.state import live_types, module_names, sharding, state_check
+from outrider.sdk.state.counted_loader import counted
 from outrider.sdk.state.fabric_loaders import unwrapped_loader
 from outrider.sdk.state.loader_positions import length_of
 from outrider.sdk.state.master_weights import PlainAttributes, adapt_optimizer
@@ -116,12 +117,6 @@ class BufferCopies:
 
 #: What DeepSpeed's engines count.
 _ENGINE_COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
-_POSITION_LOST: Final = (
-    "its position is not saved: after a restore it starts from the beginning, and batches are "
-    "trained twice unless the loop skips them; torchdata's StatefulDataLoader has a "
-    "position (Accelerate: use_stateful_dataloader=True). Beside checkpoints of the script's own, "
-    "run.continue_from() repeats no batch"
-)
 
 
 class TrainingState:
@@ -138,6 +133,8 @@ class TrainingState:
 
     Attributes:
         given_models: the models in their wrappers, such as DDP.
+        left_out: why values in `extra` are not saved.
+        skips_batches: see `attach`.
         outdated: the optimizer has parameters that are not listed yet. The training thread lists
             them at the end of the next step.
         fragments: of each optimizer whose masters are saved in place of the parameters.
@@ -158,6 +155,7 @@ class TrainingState:
         data: Any,
         sampler: Any,
         extra: Any,
+        skips_batches: bool | None = None,
     ) -> None:
         self.given_models = _by_name(model)
         self.models = {name: unwrapped(module) for name, module in self.given_models.items()}
@@ -166,10 +164,11 @@ class TrainingState:
             for name, given in _by_name(optimizer).items()
             for index, adapter in enumerate(adapt_optimizer(given))
         }
+        self.left_out: list[str] = []
         self.others = {
             "scheduler": _by_name(scheduler),
             "scaler": _by_name(scaler),
-            "extra": extra_objects(extra),
+            "extra": extra_objects(extra, self.left_out),
         }
         self._counters = {
             name: PlainAttributes(model, *_ENGINE_COUNTERS)
@@ -179,12 +178,13 @@ class TrainingState:
         #: Their values at the end of the last step.
         self._counts: StateDict = {}
         data = unwrapped_loader(data)
-        self._data = self.given_data = data
+        self.given_data = data
+        self.skips_batches = skips_batches
+        self._data = data if skips_batches else counted(data)
+        if not hasattr(self._data, "state_dict"):
+            self._data = None
         self._sampler = _sampler_of(data) if sampler is None else sampler
         self.small = SmallObjects(self.others, self.optimizers)
-        if data is not None and not hasattr(data, "state_dict"):
-            self._data = None
-            warn_once("data", f"data: {type(data).__name__} has no state_dict, so {_POSITION_LOST}")
         self._tensors: dict[tuple[str, str], StateDict] = {}
         self._buffers = self._list_buffers()
         self._buffer_copies = BufferCopies((module, key) for module, key, _, _ in self._buffers)
@@ -224,14 +224,6 @@ class TrainingState:
     def optimizers_with_state(self) -> int:
         """Return how many optimizers have moments or other state."""
         return sum(bool(getattr(item.inner, "state", None)) for item in self.optimizers.values())
-
-    def has_unattached_scheduler(self) -> bool:
-        """Return whether one of torch's schedulers drives an optimizer, and none is attached."""
-        extra = self.others["extra"].values()
-        if self.others["scheduler"] or any(hasattr(item, "last_epoch") for item in extra):
-            return False
-        steps = (optimizer.inner.step for optimizer in self.optimizers.values())
-        return any(hasattr(step, "_wrapped_by_lr_sched") for step in steps)
 
     def why_not_saved(self) -> str:
         """Return why this rank's state cannot be saved; empty: it can.
@@ -608,14 +600,7 @@ class TrainingState:
         data = None
         # torchdata would make an iterator, and draw a seed for it.
         if self._data is not None and not _has_no_iterator(self._data):
-            try:
-                data = detached(self._data.state_dict())
-            except Exception as error:
-                kind = type(self._data).__name__
-                warn_once(
-                    "data", f"data: {kind}.state_dict() failed ({error!r}), so {_POSITION_LOST}"
-                )
-                self._data = None
+            data = detached(_state_of("data", type(self._data).__name__, self._data))
         return data, getattr(self._sampler, "epoch", None)
 
     def tree(self) -> StateDict:

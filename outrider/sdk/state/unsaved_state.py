@@ -1,4 +1,4 @@
-"""Warn about state of the script that changes during training and is not saved.
+"""Find state of the script that changes during training and is not saved.
 
 That is objects that are not attached, and attributes inside those that are. They are searched once,
 after the first step. A few of their values are compared with those of that time after 2, 4, 8, ..
@@ -33,6 +33,8 @@ from outrider.sdk.state.tensor_samples import TensorSample, is_readable
 from outrider.sdk.state.training_state import TrainingState
 
 _LAST_STEP: Final = 1024
+#: A later change may be a copy of the best weights, for which no job is stopped.
+_LAST_REFUSED_STEP: Final = 4
 #: Tensors of an object that are compared, evenly spaced.
 _TENSORS_MAX: Final = 16
 #: Tensors from the first step whose digests are saved with each step; one does for all layers.
@@ -68,6 +70,7 @@ class UnsavedState:
 
     Attributes:
         covered: objects whose state an integration saves in its own way.
+        refusal: names an object with weights or moments that a new run changes in its first steps.
     """
 
     def __init__(
@@ -77,6 +80,8 @@ class UnsavedState:
         self._state = state
         self._generators = generators
         self.covered: list[object] = []
+        self.refusal = ""
+        self._refuses = False
         self._watched: list[_Watched] = []
         #: By name, the tensors in attributes before the first step, which may set them for good.
         self._initial: dict[str, _Reading] = {}
@@ -92,8 +97,9 @@ class UnsavedState:
         ]
         return unattached_objects(self._state, [*self.covered, *of_loaders])
 
-    def check(self, steps_done: int) -> None:
+    def check(self, steps_done: int, *, is_new: bool = False) -> None:
         """Search or compare. Call it between two steps, after 0, 1, 2, 4, .. of them."""
+        self._refuses = is_new and steps_done <= _LAST_REFUSED_STEP
         try:
             if not steps_done:
                 attributes = inner_state.inner_attributes(self._state, self.covered)
@@ -119,7 +125,17 @@ class UnsavedState:
     def _watch(self, found: ScriptObject) -> _Watched:
         read = _reader(found)
         key, advice = f"unsaved {found.name}", self._advice(found)
-        return _Watched(read, lambda: warn_once(key, advice), read() or {})
+
+        def report() -> None:
+            if self._refuses and found_kind != "generator":
+                self.refusal = advice
+            else:
+                warn_once(key, advice)
+
+        found_kind = found.kind  # the function must not keep the object alive
+        if self._refuses and type(found.value).__name__ == "AveragedModel":  # torch's SWA
+            report()
+        return _Watched(read, report, read() or {})
 
     def _watch_inner(self, attribute: InnerAttribute, is_saved: Callable[[Any], bool]) -> _Watched:
         read_values = _attribute_reader(attribute, is_saved)

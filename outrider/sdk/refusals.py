@@ -1,0 +1,246 @@
+"""Refuse a training that is to be saved, if it cannot be saved or would not resume exactly."""
+
+import contextlib
+from typing import Final
+
+from outrider.base.system.threads import checked_thread
+from outrider.protocol import resume_trace
+from outrider.sdk.log import warn_once
+from outrider.sdk.rank_parts import RankParts
+from outrider.sdk.restore.collectives import first_reason
+from outrider.sdk.state import run_identity
+from outrider.sdk.state.counted_loader import CountedLoader
+from outrider.sdk.state.script_objects import attributes_of
+from outrider.sdk.state.stamp import StateStamp, TensorGroup
+from outrider.sdk.state.training_state import TrainingState
+from outrider.snapshots.errors import RestoreError, SnapshotError
+from outrider.snapshots.folder_access import FolderAccess, try_folder
+from outrider.snapshots.layout import job_folder
+from outrider.snapshots.restore import newest_step
+from outrider.snapshots.shard import lay_out
+
+#: Why a run that is only to be watched is not saved.
+NOTHING_ATTACHED: Final = "nothing was attached"
+#: Storage that takes longer to answer is no reason to refuse a job: its snapshots report that.
+_STORAGE_SECONDS: Final = 5.0
+#: A state that changes in each of so many first gaps between steps does so by the loop's design.
+_GAPS: Final = 2
+_WHAT_IS_SAVED: Final = "Attach only what 'Which jobs are saved' in docs/sdk.md lists"
+_NEW_NAME: Final = "For a new run, set OUTRIDER_JOB to another name"
+
+
+class Refusals:
+    """Raises RestoreError at a restore, or at the first moment of a step at which the cause shows.
+
+    Attributes:
+        restores: the script or its integration has looked for a snapshot.
+        has_own_checkpoints: it has said how many steps its own checkpoint has.
+        of_framework: why an integration cannot resume this job; empty: it can.
+        counted: if it is a `CountedLoader`, the first step has to take a batch from it.
+    """
+
+    def __init__(self, parts: RankParts) -> None:
+        self._parts = parts
+        self._identity = parts.identity
+        self._state = parts.training.state
+        self._loop = parts.training.loop
+        self._copier = parts.saving.copier
+        self.restores = self.has_own_checkpoints = False
+        self.of_framework = ""
+        self.counted = self._state.data
+        self._access: FolderAccess | None = None
+        self._newest_step: int | None = None
+        self._is_active = self._has_begun = self._has_ended = False
+        self._stamp: StateStamp | None = None
+        self._gaps_left = 0 if self._state.has_masters else _GAPS
+
+    def before_restore(self) -> None:
+        """Refuse another user's folder. Collective."""
+        self.restores = True
+        if self._parts.folder is not None and not self._copier.not_saved:
+            self._on_all_ranks(self._why_foreign())
+
+    def nothing_restored(self) -> None:
+        """Refuse a new run whose folder can hold no snapshot. Collective."""
+        if self._parts.folder is not None and not self._copier.not_saved:
+            self._on_all_ranks(self._why_unusable())
+
+    def step_begins(self) -> None:
+        """Check the job before its first step, and what it has done since its last one."""
+        if not self._has_begun:
+            self._before_first_step()
+            self._has_begun = True
+        if not self._is_active:
+            return
+        if self._stamp is not None:
+            self._check_gap(self._stamp)
+        _refuse_inexact(self._parts.training.unsaved.refusal)
+
+    def step_ends(self) -> None:
+        """Check, before the first step counts, that it has taken its batch from `data`."""
+        if not self._is_active or self._has_ended:
+            return
+        if (passes := self._loop.passes) is not None:
+            _refuse_inexact(passes.why_not_exact)
+        if isinstance(self.counted, CountedLoader) and self.counted._iterator is None:
+            _refuse_inexact(
+                "the first step took no batch from `data`: iterate the attached loader, and only "
+                "after restore(); or pass `skips_batches=True` if the loop finds its place itself"
+            )
+
+    def step_ended(self) -> None:
+        """Check that the step can be saved."""
+        if not self._is_active:
+            return
+        progress = self._parts.training.progress
+        is_savable = progress.boundary.step == progress.finished
+        why = self._copier.not_saved
+        if why or (why := "" if self._has_ended else _why_not_savable(self._state)):
+            raise RestoreError(f"this job cannot be saved: {why}. {_WHAT_IS_SAVED}")
+        self._has_ended = True
+        if self._gaps_left and is_savable and not self._parts.training.device.is_capturing():
+            self._stamp = StateStamp(self._groups())
+
+    def _before_first_step(self) -> None:
+        identity = self._identity
+        keeps_own = self.has_own_checkpoints and not self.restores
+        if why := self._copier.not_saved:
+            is_wanted = identity.root is not None and why != NOTHING_ATTACHED
+            if is_wanted and self.restores and not self.has_own_checkpoints:
+                raise RestoreError(
+                    f"this job cannot be saved: {why}. To have it only watched, unset "
+                    "OUTRIDER_SNAPSHOTS, or call continue_from() in place of restore()"
+                )
+            return
+        _refuse(identity.root_refused)
+        if (folder := self._parts.folder) is None:
+            return
+        _refuse(self._why_foreign() or self._why_unusable())
+        if self._newest_step is not None and not (self.restores or self.has_own_checkpoints):
+            raise RestoreError(
+                f"job {identity.job!r} has a snapshot of step {self._newest_step} in "
+                f"{identity.root}, and this start would begin at step 0 beside it. To continue, "
+                f"call restore(). {_NEW_NAME}"
+            )
+        if not keeps_own:
+            _refuse_inexact(self.of_framework or self._why_not_resumable())
+        _refuse(folder.claim())
+        self._is_active = not keeps_own
+
+    def _why_not_resumable(self) -> str:
+        state = self._state
+        if _has_unattached_scheduler(state):
+            return (
+                "the optimizer has a scheduler that is not attached, and would start over after a "
+                "restart: pass it to attach as `scheduler=`"
+            )
+        if state.skips_batches or state.given_data is None:
+            return ""
+        if state.data is None:
+            return (
+                f"`data` is a {type(state.given_data).__name__}, whose position cannot be saved: "
+                "attach a DataLoader or an object with state_dict(), or pass `skips_batches=True` "
+                "if the loop skips to `run.next_step` itself"
+            )
+        if state.skips_batches is None and isinstance(loader := state.data, CountedLoader):
+            parts = [loader.sampler, loader.batch_sampler, loader.is_stream and loader.dataset]
+            has_own = not {*map(id, parts)}.isdisjoint(map(id, state.others["extra"].values()))
+            if has_own or (
+                self.has_own_checkpoints and not hasattr(loader.counts_for, "state_dict")
+            ):
+                return (
+                    "the script may return to its place in the DataLoader itself: pass "
+                    "`skips_batches=True` to attach if it skips to `run.next_step`, or "
+                    "`skips_batches=False` to have the finished batches skipped"
+                )
+        return ""
+
+    def _check_gap(self, stamp: StateStamp) -> None:
+        self._stamp = None
+        training = self._parts.training
+        if not training.progress.training or training.device.is_capturing():
+            return  # an evaluation may swap in other weights
+        groups = self._groups()
+        why = stamp.why_written(groups)
+        why = why or ("" if training.runs_behind else stamp.why_other_values(groups))
+        self._gaps_left = self._gaps_left - 1 if why else 0
+        if why and not self._gaps_left:
+            _refuse_inexact(
+                "parameters, optimizer state or tensors in `extra` change between steps, and a "
+                "resume would lose that change: move it into `run.step()`, or with Accelerate "
+                "before the scheduler's step"
+            )
+
+    def _groups(self) -> list[TensorGroup]:
+        """Return the saved tensors, with those of `extra` in a role whose changes are compared."""
+        groups = self._state.tensor_groups()
+        return [TensorGroup("trained", x.tensors) if x.role == "extra" else x for x in groups]
+
+    def _why_foreign(self) -> str:
+        why = self._tried().foreign
+        variable = run_identity.CONTINUE_VARIABLE
+        if not why or run_identity.continues_any():
+            return ""
+        return f"{why}. {_NEW_NAME}. To continue that one, set {variable}=1"
+
+    def _why_unusable(self) -> str:
+        # A restart is not refused: its storage has worked, and may be full only for a while.
+        return self._tried().unusable if self._identity.attempt == 1 else ""
+
+    def _tried(self) -> FolderAccess:
+        """Return what the first rank finds in the job's folder."""
+        if self._access is None:
+            self._access = FolderAccess()
+            if self._identity.slot == 0:
+                thread = checked_thread("folder", self._try_folder)
+                with contextlib.suppress(RuntimeError):  # the process may not start more threads
+                    thread.start()
+                    thread.join(_STORAGE_SECONDS)
+        return self._access
+
+    def _try_folder(self) -> None:
+        root = self._identity.root
+        assert root is not None
+        self._access = try_folder(job_folder(root, self._identity.job))
+        if not self.restores:
+            with contextlib.suppress(OSError, SnapshotError, RestoreError):
+                self._newest_step = newest_step(root, self._identity.job)
+
+    def _on_all_ranks(self, why: str) -> None:
+        with self._parts.training.device.as_current():
+            _refuse(first_reason(why, self._identity.slot, self._identity.world))
+
+
+def _refuse(why: str) -> None:
+    if why:
+        raise RestoreError(why)
+
+
+def _refuse_inexact(why: str) -> None:
+    """Refuse, except under `outrider check-resume`, which is there to show the effect."""
+    if why and resume_trace.check_folder() is not None:
+        warn_once(why, f"outside this check, the job is refused: {why}")
+    else:
+        _refuse(why)
+
+
+def _has_unattached_scheduler(state: TrainingState) -> bool:
+    """Return whether one of torch's schedulers drives an optimizer, and none is attached."""
+    extra = state.others["extra"].values()
+    members = [*extra, *(value for item in extra for value in attributes_of(item).values())]
+    if state.others["scheduler"] or any("last_epoch" in attributes_of(x) for x in members):
+        return False
+    steps = (optimizer.inner.step for optimizer in state.optimizers.values())
+    return any(hasattr(step, "_wrapped_by_lr_sched") for step in steps)
+
+
+def _why_not_savable(state: TrainingState) -> str:
+    """Return which value of a scheduler or in `extra` cannot be saved; empty: all can."""
+    if state.left_out:
+        return state.left_out[0]
+    try:
+        objects = state.large_objects(state.small.capture())
+        lay_out({f"{kind}/{name}": value for (kind, name), value in objects.items()})
+    except SnapshotError as error:
+        return str(error)
+    return ""
