@@ -55,6 +55,9 @@ class Network(torch.nn.Sequential):
 def loader_of(data, sampler):
     if sampler == "stream":
         return StatefulDataLoader(Stream(data), 2)
+    if sampler.startswith("plain"):
+        is_stream = sampler == "plain stream"
+        return torch.utils.data.DataLoader(Stream(data) if is_stream else data, 2, not is_stream)
     options = {
         "shuffled": lambda: {"shuffle": True},
         "weighted": lambda: {"sampler": torch.utils.data.WeightedRandomSampler([1] * 8, 8)},
@@ -127,10 +130,10 @@ def train_transformers(network, folder, attached, sampler):
 
 def train_accelerate(network, folder, attached, sampler):
     settings = DataLoaderConfiguration(
-        use_stateful_dataloader=True, use_seedable_sampler=sampler == "seedable"
+        use_stateful_dataloader="plain" not in sampler, use_seedable_sampler="seedable" in sampler
     )
     accelerator = Accelerator(dataloader_config=settings)
-    loader = torch.utils.data.DataLoader(network.data, 2, shuffle=True)
+    loader = loader_of(network.data, "plain stream" if "stream" in sampler else "plain")
     model, optimizer, loader = accelerator.prepare(
         network, torch.optim.Adam(network.parameters()), loader
     )

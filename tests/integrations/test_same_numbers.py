@@ -20,10 +20,11 @@ JOBS = [
         ("train_lightning", order)
         for order in ("shuffled", "weighted", "wrapped", "wrapped subset")
     ],
-    ("train_lightning", "stream"),
-    *[("train_estimating", order) for order in ("shuffled", "weighted", "wrapped")],
+    *[("train_lightning", order) for order in ("stream", "plain", "plain stream")],
+    *[("train_estimating", order) for order in ("shuffled", "weighted", "wrapped", "plain")],
     *[("train_transformers", order) for order in ("random", "group_by_length")],
     *[("train_accelerate", order) for order in ("seedable", "shuffled")],
+    *[("train_accelerate", order) for order in ("plain", "plain seedable", "plain stream")],
     *[("train_validating", when) for when in ("each step", "each epoch")],
 ]
 
@@ -54,9 +55,10 @@ def test_samples_and_losses_are_those_without_outrider(
 
 @pytest.mark.slow(
     quick=[
+        "train_lightning-plain-in a step-6",
         "train_lightning-shuffled-between epochs-8",
         "train_transformers-random-in a step-6",
-        "train_accelerate-shuffled-in a step-6",
+        "train_accelerate-plain-in a step-6",
     ]
 )
 @pytest.mark.sampled
@@ -91,6 +93,18 @@ def test_a_scheduler_of_epochs_is_saved_when_a_restart_begins_with_an_epochs_las
         _, found, lines = attempt(tmp_path, training(fault), number, copies)
         steps += found
     assert steps == undisturbed(scripts.train_validating, "each epoch"), lines
+
+
+@pytest.mark.slow
+def test_lightnings_swa_is_refused_before_the_first_step(scripts, tmp_path):
+    from lightning.pytorch.callbacks import StochasticWeightAveraging
+
+    def train(record):
+        make = functools.partial(StochasticWeightAveraging, 0.01)
+        scripts.train_with_callback(scripts.Network(record, None), tmp_path, True, make)
+
+    status, steps, lines = attempt(tmp_path, train)
+    assert (status, steps) == (1, []) and "in place of SWA" in lines[-1]
 
 
 @pytest.mark.slow

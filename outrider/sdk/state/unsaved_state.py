@@ -125,14 +125,18 @@ class UnsavedState:
     def _watch(self, found: ScriptObject) -> _Watched:
         read = _reader(found)
         key, advice = f"unsaved {found.name}", self._advice(found)
+        has_weights = found.kind != "generator"
+        if found.kind == "object":  # an average, and not a list of losses
+            shapes = {getattr(value, "shape", None) for value in held_values(found)}
+            trained = (x for item in self._state.optimizers.values() for x in item.trained())
+            has_weights = all(x.shape in shapes for x in trained if x.requires_grad)
 
         def report() -> None:
-            if self._refuses and found_kind != "generator":
+            if self._refuses and has_weights:
                 self.refusal = advice
             else:
                 warn_once(key, advice)
 
-        found_kind = found.kind  # the function must not keep the object alive
         if self._refuses and type(found.value).__name__ == "AveragedModel":  # torch's SWA
             report()
         return _Watched(read, report, read() or {})
