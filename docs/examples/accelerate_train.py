@@ -6,7 +6,7 @@ outrider run --nproc-per-node 4 accelerate_train.py
 import argparse
 
 import torch
-from accelerate import Accelerator, DataLoaderConfiguration, DistributedDataParallelKwargs
+from accelerate import Accelerator, DistributedDataParallelKwargs
 from torch import nn
 
 from outrider.integrations.accelerate import attach
@@ -20,9 +20,6 @@ epochs = parser.parse_args().steps // STEPS_PER_EPOCH
 accelerator = Accelerator(
     cpu=not torch.cuda.is_available(),
     gradient_accumulation_steps=2,
-    dataloader_config=DataLoaderConfiguration(
-        use_stateful_dataloader=True, use_seedable_sampler=True
-    ),
     # So that gradients are summed in the same order after a restart.
     kwargs_handlers=[DistributedDataParallelKwargs(find_unused_parameters=True)],
 )

@@ -8,7 +8,6 @@ import sys
 
 import lightning
 import torch
-from torchdata.stateful_dataloader import StatefulDataLoader
 
 from outrider.integrations.lightning import OutriderCallback
 
@@ -52,5 +51,5 @@ trainer = lightning.Trainer(
     default_root_dir=sys.argv[1] if len(sys.argv) > 1 else "out",
     callbacks=[OutriderCallback(save_every_steps=20)],
 )
-trainer.fit(network, StatefulDataLoader(Sines(), batch_size=8, shuffle=True))
+trainer.fit(network, torch.utils.data.DataLoader(Sines(), batch_size=8, shuffle=True))
 trainer.save_checkpoint(f"{trainer.default_root_dir}/model.ckpt")

@@ -47,8 +47,9 @@ def try_folder(folder: Path) -> FolderAccess:
     if (owner := _owner(folder)) not in (None, user):
         return FolderAccess(f"{folder} belongs to the run of another user (uid {owner})", unusable)
     with contextlib.suppress(OSError):  # an administrator's folder keeps its mode
-        is_for_group = folder.parent.stat().st_mode & stat.S_ISGID
-        folder.chmod(stat.S_IMODE(folder.stat().st_mode) & (~0o007 if is_for_group else ~0o077))
+        mode = stat.S_IMODE(folder.stat().st_mode)
+        is_for_group = (mode | folder.parent.stat().st_mode) & stat.S_ISGID
+        folder.chmod(mode & (~0o007 if is_for_group else ~0o077))
     return FolderAccess("", unusable)
 
 
