@@ -90,10 +90,10 @@ class CountedLoader:
         inner = self._plain_iterator(count if in_workers else 0)
         iterator = _CountedIterator(inner)
         if self.is_stream:
-            fetch = loader_hooks.skippers.get(id(self.dataset), lambda item, plain: plain(item))
+            fetch = loader_hooks.skippers.get(id(self.dataset))
             try:
                 for _ in range(count):
-                    fetch(inner, next)
+                    next(inner) if fetch is None else fetch(inner, next)
             except StopIteration:
                 iterator._finished = True
         elif not in_workers:
