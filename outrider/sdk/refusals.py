@@ -51,6 +51,7 @@ class Refusals:
         self._access: FolderAccess | None = None
         self._newest_step: int | None = None
         self._is_active = self._has_begun = self._has_ended = False
+        self._may_lack_scheduler = True
         self._stamp: StateStamp | None = None
         self._gaps_left = 0 if self._state.has_masters else _GAPS
 
@@ -58,6 +59,8 @@ class Refusals:
         """Refuse another user's folder. Collective."""
         self.restores = True
         if self._parts.folder is not None and not self._copier.not_saved:
+            # One that is made later may begin at the restored step, by its `last_epoch`.
+            self._may_lack_scheduler = _has_unattached_scheduler(self._state)
             self._on_all_ranks(self._why_foreign())
 
     def nothing_restored(self) -> None:
@@ -129,7 +132,7 @@ class Refusals:
 
     def _why_not_resumable(self) -> str:
         state = self._state
-        if _has_unattached_scheduler(state):
+        if self._may_lack_scheduler and _has_unattached_scheduler(state):
             return (
                 "the optimizer has a scheduler that is not attached, and would start over after a "
                 "restart: pass it to attach as `scheduler=`"

@@ -374,7 +374,8 @@ class Run:
         try:
             request = self._saving.periodic.final_request(writers, replica, own)
         except (SnapshotError, RuntimeError) as error:  # RuntimeError: of an attached object
-            self._why_last_unsaved = str(error)
+            if not self.refusals.has_own_checkpoints:  # a trainer may have loaded its best weights
+                self._why_last_unsaved = str(error)
             self._side.notify_snapshot("failed", step, str(error), cause=FINAL)
             info(f"the last step is not saved: {error}", always=True)
             return

@@ -116,7 +116,7 @@ def train(kind, rank):
         options = RunOptions(save_every_steps=10, limits=limits)
         position = Position(length=6 - 3 * rank if kind == "files" else 6)
         run = outrider.attach(model=model, optimizer=optimizer, data=position, plan=options)
-        run.restore()
+        run.continue_from(0) if kind == "fsdp1" else run.restore()
         if kind == "ddp":
             position.seed = torch.randint(1 << 62, ()).item()  # each rank draws another one
     losses = []

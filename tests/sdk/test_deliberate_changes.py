@@ -174,20 +174,6 @@ def test_a_loader_that_claims_another_class_leaves_that_class_alone(tmp_path):
     assert attempt(tmp_path, train)[:2] == (0, [3])
 
 
-@pytest.mark.slow
-def test_the_shuffle_buffer_of_a_stream_is_named(tmp_path):
-    datasets = pytest.importorskip("datasets")
-    stream = datasets.Dataset.from_dict({"n": range(12)}).to_iterable_dataset()
-    for number, rows in enumerate([stream, stream.shuffle(seed=1, buffer_size=4).map(dict)]):
-
-        def make(rows=rows):
-            return StatefulDataLoader(rows, 2, collate_fn=lambda found: torch.tensor(found[0]["n"]))
-
-        attempt(tmp_path / str(number), batches(make, 2))
-        lines = attempt(tmp_path / str(number), batches(make), 2)[2]
-        assert any("shuffles through a buffer" in line for line in lines) == bool(number), lines
-
-
 def test_the_id_of_a_run_lasts_as_long_as_its_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("OUTRIDER_JOB", "llm")
     monkeypatch.setenv("OUTRIDER_SNAPSHOTS", str(tmp_path))

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import stat
 from dataclasses import replace
 
 import pytest
@@ -233,10 +232,12 @@ def test_a_state_dict_that_fails_is_refused(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("umask", [0o077, 0o002])
+@pytest.mark.parametrize("umask", [0o077, 0o007])
 def test_files_follow_the_umask_and_hold_no_argument(tmp_path, umask):
     def train(record):
         os.umask(umask)
+        (tmp_path / "snapshots").mkdir()
+        (tmp_path / "snapshots").chmod(0o2777 & ~umask)
         raise_fence(tmp_path / "snapshots", "job", 1)
         training(10)(record)
         os.umask(0o022)  # that of the agent, which writes the copy of a lost rank
@@ -247,10 +248,10 @@ def test_files_follow_the_umask_and_hold_no_argument(tmp_path, umask):
     status, found, lines = attempt(tmp_path, train, arguments=["--x", "MADEUP1x"], **options)
     assert (status, found[-1]) == (0, [umask]), lines
     for path in (tmp_path / "snapshots").rglob("*"):
-        assert stat.S_IMODE(path.stat().st_mode) == (0o777 if path.is_dir() else 0o666) & ~umask
+        assert path.stat().st_mode & 0o777 == (0o777 if path.is_dir() else 0o666) & ~umask
         assert path.is_dir() or b"MADEUP" not in path.read_bytes()
     _, found, lines = attempt(tmp_path, training(0), arguments=["--x", "ROTATED1x"], **options)
-    assert found[0][0] == 9 and said(lines, "another value in --x")
+    assert not found and said(lines, "differs in --x")
     assert not said(lines, "MADEUP") and not said(lines, "ROTATED")
 
 

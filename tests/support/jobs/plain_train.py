@@ -131,7 +131,7 @@ if __name__ == "__main__":
         data=loader,
         save_every_steps=5,
     )
-    run.restore()
+    run.continue_from(0) if run.not_saved else run.restore()
     for number, batch in zip(range(run.next_step, arguments.steps), loader, strict=False):
         with run.step() as step:
             optimizer.zero_grad()
