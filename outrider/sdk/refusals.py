@@ -65,7 +65,8 @@ class Refusals:
 
     def nothing_restored(self) -> None:
         """Refuse a new run whose folder can hold no snapshot. Collective."""
-        if self._parts.folder is not None and not self._copier.not_saved:
+        is_saved = self._parts.folder is not None and not self._copier.not_saved
+        if is_saved and not self.has_own_checkpoints:  # else its first step shows where it begins
             self._on_all_ranks(self._why_unusable())
 
     def step_begins(self) -> None:
@@ -187,8 +188,9 @@ class Refusals:
         return f"{why}. {_NEW_NAME}. To continue that one, set {variable}=1"
 
     def _why_unusable(self) -> str:
-        # A restart is not refused: its storage has worked, and may be full only for a while.
-        return self._tried().unusable if self._identity.attempt == 1 else ""
+        # A restart that has its state goes on: the storage has worked, and may soon work again.
+        goes_on = self._identity.attempt > 1 and self._parts.training.progress.finished >= 0
+        return "" if goes_on else self._tried().unusable
 
     def _tried(self) -> FolderAccess:
         """Return what the first rank finds in the job's folder."""

@@ -267,9 +267,7 @@ class StepLoop:
     def _check_for_unsaved_state(self) -> None:
         is_saved = self._folder is not None and not self._copier.not_saved
         if is_saved and self._identity.slot == 0 and not self._device.is_capturing():
-            self._parts.training.unsaved.check(
-                self.steps_begun, is_new=self._progress.finished < self.steps_begun
-            )
+            self._parts.training.unsaved.check(self.steps_begun)
 
     def _check_for_new_state(self) -> None:
         """Stop saving if the first step has given a module state that no copy would have."""

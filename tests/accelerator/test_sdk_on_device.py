@@ -161,6 +161,7 @@ def test_a_device_that_is_not_understood_is_watched_and_one_line_says_so(tmp_pat
     lines = log_lines()
     del torch.get_device_module(DEVICE).Event
     run, step = attached(tmp_path, save_every_steps=1)
+    run.continue_from(0)  # it has checkpoints of its own, or it would be refused
     with run:
         for _ in range(3):
             step()

@@ -127,6 +127,10 @@ def test_a_job_is_refused_before_its_first_step_counts(tmp_path, cause):
     assert not step_folders(tmp_path / "snapshots/job")
 
 
+def test_a_restart_does_not_get_past_a_refusal(tmp_path):
+    assert refusal(attempt(tmp_path, script(has_no_links), 2))[0] == 0
+
+
 def test_a_job_without_a_folder_is_never_refused(tmp_path):
     status, steps, _ = attempt(tmp_path, script(schedules), OUTRIDER_SNAPSHOTS="")
     assert (status, len(steps)) == (0, 8)

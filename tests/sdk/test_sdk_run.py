@@ -636,6 +636,7 @@ def test_broken_storage_does_not_stop_a_restart(job, tmp_path, caplog):
     (tmp_path / "snapshots").write_text("not a folder")
     with caplog.at_level(logging.WARNING, "outrider"):
         script = job(rank(tmp_path, attempt=2), save_every_steps=1)
+        script.run._progress.finished = 0  # as after a restore from memory
         script.train(5)
         script.run.close()
     assert script.run.finished == 4

@@ -70,7 +70,7 @@ class UnsavedState:
 
     Attributes:
         covered: objects whose state an integration saves in its own way.
-        refusal: names an object with weights or moments that a new run changes in its first steps.
+        refusal: names an object with weights or moments that changes in the first steps.
     """
 
     def __init__(
@@ -97,9 +97,9 @@ class UnsavedState:
         ]
         return unattached_objects(self._state, [*self.covered, *of_loaders])
 
-    def check(self, steps_done: int, *, is_new: bool = False) -> None:
+    def check(self, steps_done: int) -> None:
         """Search or compare. Call it between two steps, after 0, 1, 2, 4, .. of them."""
-        self._refuses = is_new and steps_done <= _LAST_REFUSED_STEP
+        self._refuses = steps_done <= _LAST_REFUSED_STEP
         try:
             if not steps_done:
                 attributes = inner_state.inner_attributes(self._state, self.covered)
