@@ -78,16 +78,16 @@ class Refusals:
             return
         if self._stamp is not None:
             self._check_gap(self._stamp)
-        _refuse_inexact(self._parts.training.unsaved.refusal)
+        _refuse_outside_check(self._parts.training.unsaved.refusal)
 
     def step_ends(self) -> None:
         """Check, before the first step counts, that it has taken its batch from `data`."""
         if not self._is_active or self._has_ended:
             return
         if (passes := self._loop.passes) is not None:
-            _refuse_inexact(passes.why_not_exact)
+            _refuse_outside_check(passes.why_not_exact)
         if isinstance(self.counted, CountedLoader) and self.counted._iterator is None:
-            _refuse_inexact(
+            _refuse_outside_check(
                 "the first step took no batch from `data`: iterate the attached loader, and only "
                 "after restore(); or pass `skips_batches=True` if the loop finds its place itself"
             )
@@ -100,7 +100,7 @@ class Refusals:
         is_savable = progress.boundary.step == progress.finished
         why = self._copier.not_saved
         if why or (why := "" if self._has_ended else _why_not_savable(self._state)):
-            raise RestoreError(f"this job cannot be saved: {why}. {_WHAT_IS_SAVED}")
+            _refuse_outside_check(f"this job cannot be saved: {why}. {_WHAT_IS_SAVED}")
         self._has_ended = True
         if self._gaps_left and is_savable and not self._parts.training.device.is_capturing():
             self._stamp = StateStamp(self._groups())
@@ -121,13 +121,13 @@ class Refusals:
             return
         _refuse(self._why_foreign() or self._why_unusable())
         if self._newest_step is not None and not (self.restores or self.has_own_checkpoints):
-            raise RestoreError(
+            _refuse_outside_check(
                 f"job {identity.job!r} has a snapshot of step {self._newest_step} in "
                 f"{identity.root}, and this start would begin at step 0 beside it. To continue, "
                 f"call restore(). {_NEW_NAME}"
             )
         if not keeps_own:
-            _refuse_inexact(self.of_framework or self._why_not_resumable())
+            _refuse_outside_check(self.of_framework or self._why_not_resumable())
         _refuse(folder.claim())
         self._is_active = not keeps_own
 
@@ -169,7 +169,7 @@ class Refusals:
         why = why or ("" if training.runs_behind else stamp.why_other_values(groups))
         self._gaps_left = self._gaps_left - 1 if why else 0
         if why and not self._gaps_left:
-            _refuse_inexact(
+            _refuse_outside_check(
                 "parameters, optimizer state or tensors in `extra` change between steps, and a "
                 "resume would lose that change: move it into `run.step()`, or with Accelerate "
                 "before the scheduler's step"
@@ -221,7 +221,7 @@ def _refuse(why: str) -> None:
         raise RestoreError(why)
 
 
-def _refuse_inexact(why: str) -> None:
+def _refuse_outside_check(why: str) -> None:
     """Refuse, except under `outrider check-resume`, which is there to show the effect."""
     if why and resume_trace.check_folder() is not None:
         warn_once(why, f"outside this check, the job is refused: {why}")
