@@ -44,7 +44,12 @@ def train(*faults):
     extra = None if "average" in faults else average
     scale = -1 if "bad option" in faults else 1
     run = outrider.attach(
-        model=model, optimizer=optimizer, data=loader, extra=extra, lr_scale=scale
+        model=model,
+        optimizer=optimizer,
+        data=loader,
+        extra=extra,
+        lr_scale=scale,
+        skips_batches="plain loader" in faults,  # and then it skips none
     )
     if "no restore" not in faults:
         run.restore()
