@@ -97,7 +97,9 @@ class CountedLoader:
             except StopIteration:
                 iterator._finished = True
         elif not in_workers:
-            next(itertools.islice(inner._sampler_iter, count, count), None)
+            # A sampler may draw once more as it ends, and the restored generators are past that.
+            asked = count + bool(position and position["_iterator_finished"])
+            next(itertools.islice(inner._sampler_iter, asked, asked), None)
         inner._num_yielded = max(count, inner._num_yielded)
         return iterator
 
