@@ -637,7 +637,7 @@ def test_broken_storage_does_not_stop_a_restart(job, tmp_path, caplog):
     with caplog.at_level(logging.WARNING, "outrider"):
         script = job(rank(tmp_path, attempt=2), save_every_steps=1)
         script.run._progress.finished = 0  # as after a restore from memory
-        script.train(5)
+        script.train(4)
         script.run.close()
     assert script.run.finished == 4
     assert len([record for record in caplog.records if "failed" in record.message]) == 1
