@@ -78,7 +78,11 @@ class Refusals:
             return
         if self._stamp is not None:
             self._check_gap(self._stamp)
-        _refuse_outside_check(self._parts.training.unsaved.refusal)
+        why = self._parts.training.unsaved.refusal
+        if why and (self._loop.framework or self._state.has_masters):
+            warn_once(why, why)  # it may be a framework's own view of what is attached
+        else:
+            _refuse_outside_check(why)
 
     def step_ends(self) -> None:
         """Check, before the first step counts, that it has taken its batch from `data`."""
