@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import stat
 from dataclasses import replace
 
 import pytest
@@ -113,7 +112,7 @@ def test_a_url_is_no_folder_for_snapshots(tmp_path, monkeypatch, url):
     assert status == 1 and said(lines, "RestoreError", "OUTRIDER_ARCHIVE")
     without_restore = training(4, restore=lambda _: None)
     status, _, more = attempt(tmp_path, without_restore, OUTRIDER_SNAPSHOTS=url)
-    assert status == 0 and said(more, "nothing is saved", "OUTRIDER_ARCHIVE")
+    assert status == 1 and said(more, "RestoreError", "OUTRIDER_ARCHIVE")
     assert not said(lines + more, "MADEUP")
     assert RankIdentity(root=url).root is None
     with pytest.raises(ValueError, match="OUTRIDER_ARCHIVE"):
@@ -218,26 +217,27 @@ def test_plain_values_in_extra_come_back_in_the_scripts_own_objects(tmp_path):
         ({"best": 1.0, "log": [object()]}, "`extra['log']`"),
     ],
 )
-def test_what_cannot_be_saved_of_extra_is_named_and_the_rest_is_saved(tmp_path, extra, named):
+def test_what_cannot_be_saved_of_extra_is_refused(tmp_path, extra, named):
     status, _, lines = attempt(tmp_path, training(2, extra=extra))
-    assert status == 0 and said(lines, named, "is not saved")
-    assert attempt(tmp_path, training(0, extra=extra))[1][0][0] == 1
+    assert status == 1 and said(lines, named, "cannot be saved")
 
 
-def test_a_state_dict_that_fails_does_not_end_the_script(tmp_path):
+def test_a_state_dict_that_fails_is_refused(tmp_path):
     class Broken:
         def state_dict(self):
             raise KeyError("made up")
 
     status, _, lines = attempt(tmp_path, training(6, extra=Broken()))
-    assert status == 0 and said(lines, "`extra` (main)", "made up")
+    assert status == 1 and said(lines, "RestoreError", "`extra` (main)", "made up")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("umask", [0o077, 0o002])
+@pytest.mark.parametrize("umask", [0o077, 0o007])
 def test_files_follow_the_umask_and_hold_no_argument(tmp_path, umask):
     def train(record):
         os.umask(umask)
+        (tmp_path / "snapshots").mkdir()
+        (tmp_path / "snapshots").chmod(0o2777 & ~umask)
         raise_fence(tmp_path / "snapshots", "job", 1)
         training(10)(record)
         os.umask(0o022)  # that of the agent, which writes the copy of a lost rank
@@ -248,10 +248,10 @@ def test_files_follow_the_umask_and_hold_no_argument(tmp_path, umask):
     status, found, lines = attempt(tmp_path, train, arguments=["--x", "MADEUP1x"], **options)
     assert (status, found[-1]) == (0, [umask]), lines
     for path in (tmp_path / "snapshots").rglob("*"):
-        assert stat.S_IMODE(path.stat().st_mode) == (0o777 if path.is_dir() else 0o666) & ~umask
+        assert path.stat().st_mode & 0o777 == (0o777 if path.is_dir() else 0o666) & ~umask
         assert path.is_dir() or b"MADEUP" not in path.read_bytes()
     _, found, lines = attempt(tmp_path, training(0), arguments=["--x", "ROTATED1x"], **options)
-    assert found[0][0] == 9 and said(lines, "another value in --x")
+    assert not found and said(lines, "differs in --x")
     assert not said(lines, "MADEUP") and not said(lines, "ROTATED")
 
 
