@@ -4,18 +4,25 @@ from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.messages import Checkpoints
 
 
-def restart_refusal(seen: Checkpoints, max_restarts: int) -> str:
+def combined(known: Checkpoints, seen: Checkpoints) -> Checkpoints:
+    """Return the higher of two pieces of evidence, with the job's first step."""
+    higher = seen if seen.evidence > known.evidence else known
+    return Checkpoints(higher.evidence, higher.subject, known.trained_t or seen.trained_t)
+
+
+def restart_refusal(seen: Checkpoints) -> str:
     """Return why a restart could destroy the script's work; empty: it could not."""
-    if seen.evidence == CheckpointEvidence.WRITES:
-        risk = f"could overwrite {seen.subject}"
-    elif seen.evidence == CheckpointEvidence.UNSEEN:
-        risk = f"could overwrite {seen.subject}, which the launcher cannot see"
-    else:
-        return ""
-    return (
-        "no restart: the script shows no sign of resuming, so it would begin from scratch and "
-        f"{risk}. To restart it anyway, give --max-restarts {max_restarts}"
-    )
+    unknown = "no restart: the script shows no sign of resuming, so it would begin from scratch and"
+    match seen.evidence:
+        case CheckpointEvidence.UNREAD:
+            risk = f"the restarted script has read no checkpoint, and would replace {seen.subject}"
+        case CheckpointEvidence.WRITES:
+            risk = f"{unknown} could overwrite {seen.subject}"
+        case CheckpointEvidence.UNSEEN:
+            risk = f"{unknown} could overwrite {seen.subject}, which the launcher cannot see"
+        case _:
+            return ""
+    return f"{risk}. To restart it anyway, give --max-restarts 3"
 
 
 def restart_warning(seen: Checkpoints) -> str:

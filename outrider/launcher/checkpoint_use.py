@@ -1,10 +1,10 @@
 """Observe in a rank whether its script looks for, and writes, checkpoints of its own.
 
 A restart from scratch overwrites the checkpoint of a script that does not resume. The rank records
-what it does with files in a file in memory, where its launcher reads it. Standard library only.
+what it does with files in a file in memory, where its launcher reads it. A restarted rank ends
+before it replaces a checkpoint without having read one. Standard library only.
 """
 
-import ast
 import contextlib
 import functools
 import os
@@ -15,6 +15,8 @@ from enum import IntEnum
 from types import FrameType
 from typing import Any, Final
 
+from outrider.launcher.earlier_checkpoints import CHECKPOINT_NAME, EarlierCheckpoints
+from outrider.protocol.launcher_notes import NOTES_VARIABLE, read_notes
 from outrider.sdk import torch_patches
 from outrider.sdk.torch_patches import Function, Patch
 
@@ -22,11 +24,6 @@ from outrider.sdk.torch_patches import Function, Patch
 _RECORD_BYTES: Final = 512
 #: Paths that are remembered from a script's start.
 _LOOKUPS_MAX: Final = 10_000
-_CHECKPOINT_NAME: Final = re.compile(
-    r"^(?!.*\.(?:log|jsonl|csv|ya?ml|lock)$).*(?:ckpt|checkpoint|snapshot|state|resume|latest|last"
-    r"|progress|step|epoch|model|weights|\.(?:pth?|safetensors|pkl|npz)$)",
-    re.IGNORECASE,
-)
 _NO_RESULT: Final = re.compile(
     r"^/(?:proc|sys|dev(?!/shm))/|/(?:__pycache__|\.cache|\.triton|torchinductor_[^/]*)(?:/|$)"
 )
@@ -34,15 +31,16 @@ _NO_RESULT: Final = re.compile(
 _NATIVE_WRITERS: Final = ("safetensors", "h5py", "tensorstore", "fsspec", "boto3", "google.cloud")
 _EVENTS: Final = frozenset(
     {"open", "os.rename", "os.listdir", "os.scandir", "os.system", "subprocess.Popen", "import"}
+    | {"os.remove", "os.truncate", "shutil.rmtree"}
 )
 #: What these packages read and write is not a checkpoint of the script's.
-_OWN_PACKAGES: Final = ("outrider.sdk.", "outrider.snapshots.", "outrider.launcher.imports.")
-#: Functions that remove files, and those that a script calls beside them.
-_REMOVERS: Final = frozenset({"remove", "unlink", "rmtree"})
-_HARMLESS_CALLS: Final = frozenset({"print", "info", "warning", "mkdir", "makedirs"})
-
-#: Path -> source file and line of each call that looked at it.
-_Lookups = dict[str, set[tuple[str, int]]]
+_OWN_PACKAGES: Final = (
+    "outrider.sdk.",
+    "outrider.snapshots.",
+    "outrider.protocol.",
+    "outrider.launcher.imports.",
+    EarlierCheckpoints.__module__,
+)
 
 
 class CheckpointEvidence(IntEnum):
@@ -53,11 +51,12 @@ class CheckpointEvidence(IntEnum):
     WRITES = 2
     LOOKS_UP = 3  # at its start it looked for a checkpoint that it wrote later
     SNAPSHOTS = 4  # it resumes from Outrider's snapshots
+    UNREAD = 5  # after a restart it was about to replace a checkpoint, without having read one
 
 
 def read_evidence(descriptor: int) -> tuple[CheckpointEvidence, str]:
     """Return the highest evidence in a rank's file, and what it is about."""
-    for kind in (CheckpointEvidence.LOOKS_UP, CheckpointEvidence.WRITES, CheckpointEvidence.UNSEEN):
+    for kind in reversed(CheckpointEvidence):
         if text := os.pread(descriptor, _RECORD_BYTES, kind * _RECORD_BYTES).rstrip(b"\0"):
             return kind, text.decode(errors="replace")
     return CheckpointEvidence.NONE, ""
@@ -68,12 +67,14 @@ class CheckpointUse:
 
     Args:
         path: the file that `read_evidence` reads.
+        trained_t: see `EarlierCheckpoints`; None: no earlier attempt has written a file.
     """
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, trained_t: float | None) -> None:
         self._path = path
-        self._looked_up: _Lookups = {}
-        self._listed: _Lookups = {}
+        self._earlier = None if trained_t is None else EarlierCheckpoints(trained_t)
+        self._looked_up: set[str] = set()
+        self._listed: set[str] = set()
         self._is_starting = True
         self._has_stepped = False
         self._recorded: set[CheckpointEvidence] = set()
@@ -106,6 +107,7 @@ class CheckpointUse:
 
         def wrap(plain: Function) -> Function:
             def open_writer(target: Any, *arguments: Any, **named: Any) -> Any:
+                self._protect(target, follows_links=True)
                 self._on_write(target)
                 return plain(target, *arguments, **named)
 
@@ -127,12 +129,22 @@ class CheckpointUse:
         match event:
             case "open":
                 path, _, flags = arguments
+                if flags & os.O_TRUNC:
+                    self._protect(path, follows_links=True)
+                elif self._earlier and not flags & os.O_WRONLY and not _is_own(_caller()):
+                    if self._earlier.includes(_absolute(path)):
+                        self._earlier = None  # it resumes, and may replace all its checkpoints
                 if not flags & (os.O_WRONLY | os.O_RDWR):
                     self._on_lookup(path, self._looked_up)
                 elif not flags & os.O_APPEND and flags & os.O_TMPFILE != os.O_TMPFILE:
                     self._on_write(path)
             case "os.rename":
+                self._protect(arguments[1])
                 self._on_write(arguments[1])
+            case "os.remove" if arguments[1] >= 0:  # relative to a folder, as `rmtree` calls it
+                pass
+            case "os.remove" | "os.truncate" | "shutil.rmtree":
+                self._protect(arguments[0], removes=True)
             case "os.listdir" | "os.scandir":
                 # An import lists the script's folder, too.
                 if self._is_starting and "importlib" not in sys._getframe(2).f_code.co_filename:
@@ -146,12 +158,30 @@ class CheckpointUse:
             case _:
                 pass
 
-    def _on_lookup(self, target: object, paths: _Lookups) -> None:
+    def _protect(
+        self, target: object, *, removes: bool = False, follows_links: bool = False
+    ) -> None:
+        """End this process if it is about to destroy the work of an earlier attempt."""
+        path = _absolute(target)
+        if not (self._earlier and path) or _NO_RESULT.search(path) or _is_own(_caller()):
+            return
+        with contextlib.suppress(OSError):
+            unread = self._earlier.first_unread(
+                os.path.realpath(path) if follows_links else path,
+                may_precede_load=not (removes or self._has_stepped),
+            )
+            if unread and not read_notes(os.open(os.environ[NOTES_VARIABLE], os.O_RDONLY)).resumes:
+                self._record(CheckpointEvidence.UNREAD, unread)
+                os._exit(1)  # the script could catch an exception, or save in a handler
+            if unread:
+                self._earlier = None
+
+    def _on_lookup(self, target: object, paths: set[str]) -> None:
         if self._is_starting and len(paths) < _LOOKUPS_MAX:
             path = _absolute(target)
-            counts = paths is self._listed or _CHECKPOINT_NAME.match(os.path.basename(path))
-            if counts and not _is_own(caller := _caller()):
-                paths.setdefault(path, set()).add((caller.f_code.co_filename, caller.f_lineno))
+            counts = paths is self._listed or CHECKPOINT_NAME.match(os.path.basename(path))
+            if counts and not _is_own(_caller()):
+                paths.add(path)
 
     def _on_write(self, target: object) -> None:
         path = _absolute(target)
@@ -161,14 +191,11 @@ class CheckpointUse:
         temporary = os.path.dirname(self._temporary)
         if path == temporary or (path.startswith(self._temporary) and folder == temporary):
             return  # of the module `tempfile`, which passes `open` the folder and then a name
-        in_checkpoint = bool(_CHECKPOINT_NAME.match(os.path.basename(folder)))
-        if _CHECKPOINT_NAME.match(name):
+        in_checkpoint = bool(CHECKPOINT_NAME.match(os.path.basename(folder)))
+        if CHECKPOINT_NAME.match(name):
             self._is_starting = False
             listed = {folder, os.path.dirname(folder)} if in_checkpoint else {folder}
-            lookups = self._looked_up.get(path, set()).union(
-                *(self._listed.get(name, ()) for name in listed)
-            )
-            if not all(_only_removes(*lookup) for lookup in lookups):
+            if path in self._looked_up or listed & self._listed:
                 self._record(CheckpointEvidence.LOOKS_UP, path)
             if not self._names_checkpoint:  # a better example than a log file
                 self._names_checkpoint = True
@@ -197,36 +224,6 @@ def _caller() -> FrameType:
 
 def _is_own(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).startswith(_OWN_PACKAGES)
-
-
-@functools.cache
-def _only_removes(source: str, line: int) -> bool:
-    """Return whether a line is part of an `if` or a `for` that does nothing but remove files.
-
-    Only the source shows it: at the first start there is no file, so nothing is removed.
-    """
-    try:
-        with open(source, "rb") as file:
-            tree = ast.parse(file.read())
-    except OSError, SyntaxError, ValueError, RecursionError:
-        return False
-    for node in ast.walk(tree):
-        if isinstance(node, ast.If | ast.For) and node.lineno <= line <= (node.end_lineno or 0):
-            actions = _actions(node)
-            if actions & _REMOVERS and actions <= _REMOVERS | _HARMLESS_CALLS:
-                return True
-    return False
-
-
-def _actions(statement: ast.stmt) -> set[str]:
-    """Return the names of the functions that a statement calls; "" stands for anything else."""
-    match statement:
-        case ast.If(body=body, orelse=orelse) | ast.For(body=body, orelse=orelse):
-            return {name for statement in (*body, *orelse) for name in _actions(statement)}
-        case ast.Expr(ast.Call(ast.Name(name) | ast.Attribute(attr=name))):
-            return {name}
-        case _:
-            return {""}
 
 
 def _absolute(target: Any) -> str:

@@ -456,7 +456,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> LaunchOptions
         nodes_min=counts[0],
         nodes_max=counts[1],
         max_restarts=RESTARTS if given["max_restarts"] is None else given["max_restarts"],
-        guards_checkpoints=given["max_restarts"] is None,
+        guards_checkpoints=not given["max_restarts"],
         has_snapshots=bool(environment.get("OUTRIDER_SNAPSHOTS")),
         # Adapters take a number above Slurm's ids for one that no scheduler knows.
         launch=launch_of(environment) or str(2**30 + randbelow(2**30)),

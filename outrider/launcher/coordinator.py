@@ -26,7 +26,8 @@ from msgspec.structs import replace
 
 from outrider.base.rank_environment import first_attempt_in, start_of_attempt
 from outrider.launcher import coordinator_text
-from outrider.launcher.checkpoint_guard import restart_refusal, restart_warning
+from outrider.launcher.checkpoint_guard import combined, restart_refusal, restart_warning
+from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.deputies import DEPUTIES, start_parts
 from outrider.launcher.job_plan import NO_NODE, JobPlan
 from outrider.launcher.membership import Membership
@@ -176,7 +177,7 @@ class Coordinator:
     def observe(self, node: str, message: FromLauncher, now: float) -> list[tuple[str, ToLauncher]]:
         """Handle a launcher's message and return the messages to send, with their receivers."""
         if isinstance(message, RankExit | Ended | Ping) and node in self.nodes:
-            self._on_checkpoints(message.checkpoints)
+            self._on_checkpoints(message.checkpoints, now)
         match message:
             case Join():
                 self._on_join(message, now)
@@ -300,6 +301,7 @@ class Coordinator:
             downtime=self._downtime.until(now),
             is_cold=self._has_fast_start_failed,
             unfit=self._unfit_module,
+            checkpoints=layout.checkpoints,
         )
         self._failed_start_attempt = -1
         self._downtime = DowntimeClock()
@@ -388,9 +390,14 @@ class Coordinator:
                 self.layout = replace(self.layout, leaving=(name,))
             self._fail(f"{name} leaves: {reason}", 143, now, is_planned=True)
 
-    def _on_checkpoints(self, seen: Checkpoints | None) -> None:
-        if seen is not None and seen.evidence > self.layout.checkpoints.evidence:
-            self.layout = replace(self.layout, checkpoints=seen)
+    def _on_checkpoints(self, seen: Checkpoints | None, now: float) -> None:
+        if seen is None or self.phase is Phase.FINISHED:
+            return
+        if (known := combined(self.layout.checkpoints, seen)) != self.layout.checkpoints:
+            self.layout = replace(self.layout, checkpoints=known)
+            self._members_changed = True
+        if seen.evidence == CheckpointEvidence.UNREAD:
+            self._finish(1, restart_refusal(seen), now)
 
     def _on_writing(self, name: str, now: float) -> None:
         failure = self._failure
@@ -431,6 +438,13 @@ class Coordinator:
         placement = order.placement or Placement(failures=layout.restarts)
         is_old = order.attempt < layout.attempt or 0 < placement.attempt_fence < layout.fence
         if is_old and set(order.without).difference(placement.suspects).isdisjoint(layout.slots):
+            return
+        if self.plan.guards_orders and (refusal := restart_refusal(layout.checkpoints)):
+            self.layout = replace(layout, order_fence=order.fence)
+            if self._failure is not None:
+                self._finish(self._failure.code, f"{self._failure.text}; {refusal}", now)
+            elif self.phase is Phase.RUNNING:
+                self.log.append(f"the job is left running ({order.reason}); {refusal}")
             return
         in_service = {*placement.avoided, *placement.suspects}
         quarantined = [name for name in order.without if name not in in_service]
@@ -541,9 +555,8 @@ class Coordinator:
     def _may_restart(self, now: float) -> bool:
         """End the job, or log how it restarts. Ranks may have saved while they ended."""
         cause = self._stopping.cause
-        plan = self.plan
-        guarded = plan.guards_orders if self._stopping.is_ordered else plan.guards_checkpoints
-        if guarded and (refusal := restart_refusal(self.layout.checkpoints, plan.max_restarts)):
+        guarded = self.plan.guards_checkpoints and not self._stopping.is_ordered
+        if guarded and (refusal := restart_refusal(self.layout.checkpoints)):
             self._failure = cause
             self._finish(cause.code if cause else 1, refusal, now)
             return False

@@ -14,8 +14,8 @@ class JobPlan:
     Attributes:
         nodes_min, nodes_max: number of nodes that train; more join as spares.
         max_restarts: restarts in a row without progress, after which the launchers make none.
-        guards_checkpoints: make no such restart that could overwrite the script's checkpoint.
-        guards_orders: refuse the site's order for such a restart, too.
+        guards_checkpoints: let no restart replace a checkpoint that the script has not read.
+        guards_orders: leave the job alone if the site orders a restart that would do so.
         launch: submission of the job. The coordinator's counts.
         first_attempt: number of the first attempt.
         master_port: port of the first attempt's store; None: a free one.

@@ -236,7 +236,9 @@ def spare_script(
         "rdzv-id": plan.job,
         "nnodes": f"{plan.nodes_min}:{plan.nodes_max}",
         "nproc-per-node": options.ranks,
-        "max-restarts": None if plan.guards_checkpoints else plan.max_restarts,
+        "max-restarts": None
+        if plan.guards_checkpoints and plan.max_restarts
+        else plan.max_restarts,
         "shutdown-timeout": plan.grace_seconds,
         "preload": "auto" if options.preload is None else ",".join(options.preload) or "none",
         "request-spare": shlex.join(options.request_spare),

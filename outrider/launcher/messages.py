@@ -15,10 +15,14 @@ class _Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, ta
 
 
 class Checkpoints(msgspec.Struct, frozen=True, array_like=True):
-    """What is known of a script's checkpoints: a `checkpoint_use.Evidence`, and its subject."""
+    """What is known of a script's checkpoints: a `CheckpointEvidence`, and its subject.
+
+    `trained_t`: when the job made its first step, in seconds since 1970; 0: it has made none.
+    """
 
     evidence: int = 0
     subject: str = ""
+    trained_t: float = 0.0
 
 
 class StepRange(msgspec.Struct, frozen=True, array_like=True):
@@ -246,8 +250,8 @@ class Start(_Message, tag="start", frozen=True, kw_only=True):
     """Start this node's ranks of an attempt.
 
     Attributes:
-        slots, ranks, spares, discarded_attempt: as in `Layout`. A launcher that is not a deputy
-            gets its own slot only, and no spares.
+        slots, ranks, spares, discarded_attempt, checkpoints: as in `Layout`. A launcher that is not
+            a deputy gets its own slot only, and no spares.
         before, after: how many nodes and ranks there are before and after those in `slots`.
         downtime: since the fault; None: this is no restart, or its beginning is not known.
         is_cold: use no standby and no received cache.
@@ -268,6 +272,7 @@ class Start(_Message, tag="start", frozen=True, kw_only=True):
     after: tuple[int, int] = (0, 0)
     downtime: Downtime | None = None
     is_cold: bool = False
+    checkpoints: Checkpoints = Checkpoints()
     unfit: str = ""
 
     @property

@@ -408,6 +408,7 @@ class Launcher:
         timeouts = self._site_timeouts(start) if first == 0 and not start.restarts else None
         if timeouts is not None:
             self._spawn(self._check_timeouts(timeouts))
+        has_own_files = 0 < start.checkpoints.evidence < CheckpointEvidence.SNAPSHOTS
         for local_rank in range(count):
             rank = LaunchedRank(first + local_rank)
             rank.files = self._output.add(
@@ -435,6 +436,7 @@ class Launcher:
                 watch_steps=options.hooks and self._agent is not None,
                 timeouts=asdict(timeouts) if timeouts and local_rank == 0 else None,
                 evidence=self._memory.evidence_path(local_rank) if guards else "",
+                trained_t=start.checkpoints.trained_t if has_own_files else None,
                 stack=str(_stack_file(rank)) if options.watched_config else "",
                 report=self._memory.report_path(local_rank),
                 records=options.preload is None,
@@ -626,12 +628,14 @@ class Launcher:
         rank.code = code
         rank.trained = trained or Mark.FIRST_STEP in self._memory.marks(local_rank)
         self._observe_start()
-        ended = self._stopping or bool(self._leaving)
+        # The site would pass a failure on to the scheduler, whose start replaces the checkpoint.
+        is_refused = self._memory.checkpoints().evidence == CheckpointEvidence.UNREAD
+        leaves = bool(self._leaving) or is_refused
+        ended = self._stopping or leaves
         if code > 0 and not ended:
             rank.error = last_exception(last_lines(rank.files))
         if self._agent is not None:
             process = (self._options.plan.job, self._start, rank.rank, rank.pid)
-            leaves = bool(self._leaving)
             self._agent.send(
                 exit_line(*process, code, ended=ended, error=rank.error, leaves=leaves)
             )

@@ -107,7 +107,7 @@ class OwnRestarts:
         if not count.allows_restart(limit):
             used_up = coordinator_text.restarts_used_up(count.failures - 1, limit)
             return RestartVerdict(layout.restarts, f"{failure.text}; {used_up}")
-        if self._plan.guards_checkpoints and (why := restart_refusal(layout.checkpoints, limit)):
+        if self._plan.guards_checkpoints and (why := restart_refusal(layout.checkpoints)):
             return RestartVerdict(layout.restarts, f"{failure.text}; {why}")
         self._log(f"{failure.text}; restarting all ranks ({count.failures} of {limit})")
         return RestartVerdict(count.failures)

@@ -126,7 +126,9 @@ class RankMemory:
             return Checkpoints(int(CheckpointEvidence.SNAPSHOTS))
         found = (read_evidence(files.evidence) for files in self._files.values())
         evidence, subject = max(found, default=(CheckpointEvidence.NONE, ""))
-        return Checkpoints(int(evidence), subject)
+        steps = filter(None, (self.marks(rank).get(Mark.FIRST_STEP) for rank in self._files))
+        times = (time.time() - time.monotonic() + step.ns / 1e9 for step in steps)
+        return Checkpoints(int(evidence), subject, min(times, default=0.0))
 
     def is_writing(self, local_rank: int, clock: AwakeClock | None = None) -> bool:
         """Return whether a snapshot of the rank's present attempt has just made progress."""

@@ -75,7 +75,9 @@ class RankProcess:
         self._preparation = preparation
         self._start = start
         self._preloaded = preloaded
-        self._checkpoints = CheckpointUse(start.evidence) if start.evidence else None
+        self._checkpoints = (
+            CheckpointUse(start.evidence, start.trained_t) if start.evidence else None
+        )
         self._until_first_step = contextlib.ExitStack()
         self._has_stepped = False
 

@@ -52,6 +52,7 @@ class RankStart:
         watch_steps: report the steps of a script that does not use the SDK.
         timeouts: the fields of `SiteTimeouts`, for the one rank that checks its process group.
         evidence: file that records its use of checkpoints; empty: that is not observed.
+        trained_t: see `CheckpointUse`.
         stack: file that its stack is appended to on `STACK_SIGNAL`; empty: none.
         report: file that its `ImportRecord` is appended to.
         records: it records its imports, unless they were done in advance.
@@ -63,6 +64,7 @@ class RankStart:
     watch_steps: bool
     timeouts: Any
     evidence: str
+    trained_t: float | None
     stack: str
     report: str
     records: bool

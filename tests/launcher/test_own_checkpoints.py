@@ -1,11 +1,15 @@
 """By default a script is not started from scratch over its own checkpoint."""
 
+import os
+import pickle
+import zipfile
 from pathlib import Path
 
 import pytest
 from support.launchers import Start, end
 
 from outrider.launcher.checkpoint_use import CheckpointEvidence
+from outrider.launcher.earlier_checkpoints import EarlierCheckpoints
 from outrider.launcher.messages import Checkpoints, Ping, RestartOrder
 from tests.launcher.test_coordinator import SimulatedJob
 
@@ -31,8 +35,6 @@ def with_torch(body, preload, status, line):
         ("import tempfile; tempfile.NamedTemporaryFile().close()", (), 0, "may begin from scratch"),
         (f"os.path.exists('ckpt.txt'); {SAVES}", (), 0, "looked for"),
         (f"import glob; glob.glob('ckpt*'); {SAVES}", (), 0, "looked for"),
-        (f"if os.path.exists('ckpt.txt'): os.remove('ckpt.txt')\n{SAVES}", (), 3, "no sign"),
-        (f"import glob\nfor f in glob.glob('ckpt*'):\n os.unlink(f)\n{SAVES}", (), 3, "no sign"),
         (f"{LOADS_AND_REMOVES}\n{SAVES}", (), 0, "looked for"),
         with_torch(
             f"{STEPS}\nimport safetensors.torch", "torch", 3, "files written by safetensors"
@@ -75,12 +77,81 @@ def test_the_files_of_the_sdk_are_no_checkpoint_of_the_script(
     assert ("ckpt.txt" in errors) == bool(own)
 
 
-@pytest.mark.parametrize(("is_watch", "attempts"), [(True, 1), (False, 2)])
-def test_only_the_site_of_watch_is_refused(is_watch: bool, attempts: int) -> None:
-    job = SimulatedJob(guards_checkpoints=True, guards_orders=is_watch)
-    job.send("n1", Ping(checkpoints=Checkpoints(CheckpointEvidence.WRITES, "ckpt.pt")))
+#: Looks at its checkpoints, makes a step without torch, and saves. The first attempt then fails.
+STEPS_AND_SAVES = """
+import gc, os, pathlib, pickle, shutil, time
+from outrider.launcher.rank_process import RankProcess
+attempt = os.environ["OUTRIDER_ATTEMPT"]
+def save(path): pathlib.Path(path).write_bytes(pickle.dumps(attempt))
+def load(path): os.path.exists(path) and pathlib.Path(path).read_bytes()
+os.path.exists("out/model.pt")
+{start}
+os.makedirs("out", exist_ok=True)
+time.sleep(0.05)  # files' times are coarse
+next(item for item in gc.get_objects() if type(item) is RankProcess)._on_step()
+{saves}
+time.sleep(0.05)
+raise SystemExit(3 if attempt == "1" else 0)
+"""
+IN_PLACE = "save('out/model.pt')"
+CACHES = "load('cache.pt'); os.path.exists('cache.pt') or save('cache.pt')"
+
+
+@pytest.mark.real
+@pytest.mark.slow(quick=["look"])
+@pytest.mark.parametrize(
+    ("begins", "saves", "is_kept"),
+    [
+        pytest.param("", IN_PLACE, True, id="look"),
+        ("", "save('out/new'); os.replace('out/new', 'out/model.pt')", True),
+        ("shutil.rmtree('out', ignore_errors=True)", IN_PLACE, True),
+        ("os.path.exists('out/model.pt') and os.remove('out/model.pt')", IN_PLACE, True),
+        (CACHES, IN_PLACE, True),
+        ("load('out/model.pt')", f"save('out/best.pt'); {IN_PLACE}", False),
+        ("save('options.pkl'); load('out/model.pt')", f"save('options.pkl'); {IN_PLACE}", False),
+    ],
+)
+def test_restarted_script_replaces_checkpoints_only_after_it_has_read_one(
+    start: Start, tmp_path: Path, begins: str, saves: str, is_kept: bool
+) -> None:
+    status, _, errors = end(start(STEPS_AND_SAVES.format(start=begins, saves=saves)))
+    assert pickle.loads((tmp_path / "out/model.pt").read_bytes()) == ("1" if is_kept else "2")
+    assert (status, f"would replace {tmp_path}/out/model.pt" in errors) == (is_kept, is_kept)
+
+
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_an_archive_that_a_kill_has_cut_short_is_no_checkpoint(tmp_path: Path, is_whole: bool):
+    path = tmp_path / "last.pt.tmp"
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("data.pkl", "1")
+    os.truncate(path, path.stat().st_size - (not is_whole))
+    os.utime(path, (5, 5))
+    assert bool(EarlierCheckpoints(1).first_unread(str(path), may_precede_load=False)) == is_whole
+
+
+WRITES = Checkpoints(CheckpointEvidence.WRITES, "ckpt.pt", 5.0)
+
+
+def test_a_sites_restart_is_ended_before_it_replaces_a_checkpoint() -> None:
+    job = SimulatedJob(guards_checkpoints=True)
+    job.send("n1", Ping(checkpoints=WRITES))
+    job.send("n0", Ping(checkpoints=Checkpoints(CheckpointEvidence.WRITES, "other", 6.0)))
     job.send("n0", RestartOrder(attempt=1, fence=9))
     job.wait(1)
-    assert len(job.launchers["n0"].starts) == attempts
-    assert job.coordinator.exit_code == (1 if is_watch else None)
-    assert "from scratch" in job.coordinator.log[-1]
+    assert job.launchers["n0"].starts[1].checkpoints == WRITES
+    job.send("n0", Ping(checkpoints=Checkpoints(CheckpointEvidence.UNREAD, "ckpt.pt")))
+    assert job.coordinator.exit_code == 1 and "would replace ckpt.pt" in job.coordinator.log[-1]
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_watch_ends_no_running_job_that_it_will_not_restart(has_failed: bool) -> None:
+    job = SimulatedJob(guards_checkpoints=True, guards_orders=True)
+    job.send("n1", Ping(checkpoints=WRITES))
+    if has_failed:
+        job.exit("n1", 3)
+    job.send("n0", RestartOrder(attempt=1, fence=9))
+    job.wait(60)
+    assert [start.attempt for start in job.launchers["n0"].starts] == [1]
+    assert job.launchers["n0"].attempt == 1, "it got no order to stop"
+    assert job.coordinator.exit_code == (3 if has_failed else None)
+    assert "no sign of resuming" in job.coordinator.log[-1]
