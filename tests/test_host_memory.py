@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from outrider.base.system.host_memory import free_bytes, is_in_memory
+from outrider.base.system.host_memory import free_bytes, is_in_memory, is_killed_alone
 
 V2 = ("cgroup2 cgroup2 rw", "0::", "memory.max", "memory.current", "inactive_file")
 V1 = (
@@ -42,6 +42,19 @@ def test_the_tightest_limit_counts_and_cached_files_are_free(
     stat = f"shmem 500\n{cache} 3000"
     write(tmp_path / "my groups" / limited, {limit: 10_000, usage: 8000, "memory.stat": stat})
     assert free_bytes(tmp_path) == expected
+
+
+@pytest.mark.parametrize(("own", "above", "is_alone"), [(0, 0, True), (1, 0, False), (0, 1, False)])
+def test_a_process_whose_group_dies_with_it_is_not_killed_alone(tmp_path, own, above, is_alone):
+    assert not is_killed_alone(tmp_path), "nothing is known"
+    files = {
+        "self/cgroup": "0::/pod/rank",
+        "self/mountinfo": f"1 0 0:1 / {tmp_path}/groups rw - cgroup2 cgroup2 rw",
+        "groups/pod/memory.oom.group": above,
+        "groups/pod/rank/memory.oom.group": own,
+    }
+    write(tmp_path, files)
+    assert is_killed_alone(tmp_path) == is_alone
 
 
 def test_the_nearest_mount_decides_whether_a_folder_is_in_memory(tmp_path):

@@ -63,6 +63,15 @@ def free_bytes(proc: Path = Path("/proc")) -> float:
     return max(0, min(found))
 
 
+def is_killed_alone(proc: Path = Path("/proc")) -> bool:
+    """Return whether the kernel is known to spare this process's groups if it is the OOM victim.
+
+    Kubernetes sets `memory.oom.group` for each container. Source: `admin-guide/cgroup-v2.rst`.
+    """
+    files = [folder / "memory.oom.group" for folder, _ in _groups(proc)]
+    return bool(files) and not any(file.exists() and int(file.read_text()) for file in files)
+
+
 def prefer_huge_pages(address: int, size_bytes: int) -> None:
     """Ask for transparent huge pages in memory that is about to be filled. See madvise(2)."""
     page_bytes = 2 << 20
