@@ -131,9 +131,8 @@ class CheckpointUse:
                 path, _, flags = arguments
                 if flags & os.O_TRUNC:
                     self._protect(path, follows_links=True)
-                elif self._earlier and not flags & os.O_WRONLY and not _is_own(_caller()):
-                    if self._earlier.includes(_absolute(path)):
-                        self._earlier = None  # it resumes, and may replace all its checkpoints
+                elif self._earlier and not flags & os.O_WRONLY and self._is_load(path):
+                    self._earlier = None  # it resumes, and may replace all its checkpoints
                 if not flags & (os.O_WRONLY | os.O_RDWR):
                     self._on_lookup(path, self._looked_up)
                 elif not flags & os.O_APPEND and flags & os.O_TMPFILE != os.O_TMPFILE:
@@ -157,6 +156,10 @@ class CheckpointUse:
                 self._record(CheckpointEvidence.UNSEEN, "files written by programs that it starts")
             case _:
                 pass
+
+    def _is_load(self, target: object) -> bool:
+        earlier = self._earlier
+        return bool(earlier and not _is_own(_caller()) and earlier.includes(_absolute(target)))
 
     def _protect(
         self, target: object, *, removes: bool = False, follows_links: bool = False

@@ -16,7 +16,9 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final, NoReturn
 
+from outrider.base.system.host_memory import is_killed_alone
 from outrider.base.system.linux import memory_file
+from outrider.launcher.idle_time import IdleTime
 from outrider.launcher.imports import process_state
 from outrider.launcher.imports.file_reads import Versions, first_changed
 from outrider.launcher.imports.preloaded import LoadedStep
@@ -73,22 +75,26 @@ class Standby:
         files = map(first_changed, [self._files, *(step.files for step in self._steps)])
         return next(read, "") or next(edited, "") or next(filter(None, files), "")
 
-    def _is_called(self) -> bool:
-        return bool(self._preparation.start or select.select([self._control], [], [], 0)[0])
+    def _is_called(self, within_seconds: float = 0.0) -> bool:
+        has_start = self._preparation.start
+        return bool(has_start or select.select([self._control], [], [], within_seconds)[0])
 
     def _yield_memory(self) -> None:
-        """Be the first that the kernel kills when memory runs out."""
+        """Be the first that the kernel kills when memory runs out, unless the ranks die too."""
         with contextlib.suppress(OSError):
-            score = _OOM_SCORE.read_bytes()
-            _OOM_SCORE.write_bytes(b"1000")
-            self._waiting.callback(_OOM_SCORE.write_bytes, score)
+            if is_killed_alone():
+                score = _OOM_SCORE.read_bytes()
+                _OOM_SCORE.write_bytes(b"1000")
+                self._waiting.callback(_OOM_SCORE.write_bytes, score)
 
     def _load(self) -> None:
         replay = Replay(self._preparation.unknown, self._give_up)
         steps = (step for step in self._record.steps if not self._is_called())
-        load = replay.load_named if self._preparation.modules else replay.load_recorded
         with collector_paused():
-            load(steps)
+            if self._preparation.modules:
+                replay.load_named(steps)
+            else:
+                replay.load_recorded(steps, IdleTime(self._is_called).pause_if_short)
         self._steps = replay.steps
         self._files = replay.files
 

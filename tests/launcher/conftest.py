@@ -9,6 +9,9 @@ import pytest
 from support.launchers import RUN, Start, end_with_tests, plain_environment
 from support.time_limits import NO_AGENT, patient
 
+#: Tests wait for standbys, also on a busy machine.
+EAGER_STANDBYS = {"outrider.launcher.idle_time:PAUSE_FACTOR": 0}
+
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
@@ -31,7 +34,8 @@ def start(tmp_path: Path) -> Iterator[Start]:
         command = [*RUN, *options, str(path)]
         environment = plain_environment() | {"HOME": str(tmp_path / "home")} | (variables or {})
         has_agent = "--watch" in options or (agent and Path(agent).exists())
-        environment |= patient(({} if has_agent else NO_AGENT) | (limits or {}), startup)
+        own = EAGER_STANDBYS | ({} if has_agent else NO_AGENT)
+        environment |= patient(own | (limits or {}), startup)
         if snapshots is not None:
             environment["OUTRIDER_SNAPSHOTS"] = str(snapshots)
         process = subprocess.Popen(

@@ -10,8 +10,9 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from support.launchers import Start, end, read_until
+from support.launchers import Start, end, read_until, until
 
+from outrider.launcher import idle_time
 from outrider.launcher.imports.file_reads import first_changed, version
 from outrider.launcher.imports.namespaces import Replacement
 from outrider.launcher.imports.preloaded import LoadedStep, PreloadedImports
@@ -162,7 +163,11 @@ def test_standby_has_the_variables_of_its_rank(start: Start, tmp_path: Path):
 
 @pytest.mark.real
 @pytest.mark.slow
-def test_standby_may_ask_the_driver_but_creates_no_context(start: Start, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("selects", "reason"),
+    [("", "takes GPU memory"), ("lib_asks.DRIVER.retain()", "follows the script's change of GPU")],
+)
+def test_standby_may_ask_the_driver_but_creates_no_context(start, tmp_path, selects, reason):
     driver = """
         int context;
         int retain(void) { return context = 1; }
@@ -176,10 +181,36 @@ def test_standby_may_ask_the_driver_but_creates_no_context(start: Start, tmp_pat
         asks="import ctypes\nDRIVER = ctypes.CDLL('./driver.so')",
         takes="import lib_asks\nprint(lib_asks.DRIVER.retain(), file=open('contexts', 'a'))",
     )
-    job = Job(start, "import lib_asks, lib_takes\nresult = 0")
+    job = Job(start, f"import lib_asks\n{selects}\nimport colorsys, lib_takes\nresult = 0")
     assert (tmp_path / "contexts").read_text() == "1\n"
     assert job.restart()[1][1] == ["lib_asks"]
-    assert "lib_takes takes GPU memory" in job.log
+    assert f"lib_takes {reason}" in job.log
+
+
+@pytest.mark.parametrize(("waited", "pause"), [(0, []), (0.01, []), (0.02, [2.5])])
+def test_standby_pauses_only_where_processors_are_short(monkeypatch, waited, pause):
+    monkeypatch.setattr(idle_time, "time", Mock(thread_time=iter([0.01, 0.05, 0.05]).__next__))
+    monkeypatch.setattr(idle_time, "queued_seconds", lambda: waited)
+    pauses = []
+    standby = idle_time.IdleTime(pauses.append)
+    standby.pause_if_short()
+    standby.pause_if_short()
+    assert pauses == pytest.approx(pause)
+
+
+@pytest.mark.real
+@pytest.mark.slow
+def test_a_start_ends_the_pause_of_a_standby(start: Start, tmp_path: Path) -> None:
+    install(tmp_path, a="import lib_b", b="")
+    startup = (
+        "from outrider.launcher import idle_time\n"
+        "idle_time.IdleTime.pause_if_short = lambda self: (os.close(os.open('paused', os.O_CREAT)),"
+        " self._wait(3600))\n"
+        "import os"
+    )
+    job = Job(start, "import lib_a\nresult = 0", awaited="", startup=startup)
+    until((tmp_path / "paused").exists)
+    assert job.restart()[1] == [0, ["lib_a", "lib_b"]]
 
 
 @pytest.mark.real

@@ -143,8 +143,9 @@ class PreloadedImports(ImportObserver):
 
     def _check_state(self, step: LoadedStep) -> None:
         changed = process_state.changes(self._state, process_state.shared_state())
-        if both := {*step.state_changes, *process_state.SURROUNDINGS}.intersection(changed):
-            self._on_mismatch(step.recorded.modules[0], f"the script has changed {min(both)}")
+        module = step.recorded.modules[0]
+        if both := {*step.state_changes, *process_state.surroundings(module)}.intersection(changed):
+            self._on_mismatch(module, f"the script has changed {min(both)}")
 
     def _reach(self, indices: Sequence[int]) -> None:
         for index in indices:

@@ -19,8 +19,7 @@ _ARGUMENTS: Final = "sys.argv"
 _AFFINITY: Final = "the CPU affinity"
 _LOGGER_CLASS: Final = "the class of loggers"
 _DEFAULTS: Final = "torch's default type or device"
-#: The parts of `shared_state` on which an import may depend without changing them.
-SURROUNDINGS: Final = (FOLDER, _STREAMS, _ARGUMENTS, _AFFINITY, _LOGGER_CLASS, _DEFAULTS)
+_SURROUNDINGS: Final = (FOLDER, _STREAMS, _ARGUMENTS, _AFFINITY, _LOGGER_CLASS, _DEFAULTS)
 _LOGGER: Final = "the logger "
 #: The functions of `torch._C` that return a setting on which numerical results depend.
 _TORCH_SETTINGS: Final = (
@@ -76,6 +75,17 @@ def shared_state() -> dict[str, object]:
         state["CUDA's initialization"] = torch.cuda.is_initialized()
         state["torch's settings"] = [_setting(torch, name) for name in _TORCH_SETTINGS]
     return state
+
+
+def surroundings(module: str) -> tuple[str, ...]:
+    """Return the parts of `shared_state` on which an import may depend without changing them.
+
+    Once the script has selected a GPU, an import may use it unseen, and a standby would use GPU 0.
+    torch initializes CUDA only when it is used, and loads its compiler after that selection.
+    """
+    package = module.partition(".")[0]
+    ignores_gpu = package in ("torch", "outrider") or package in sys.stdlib_module_names
+    return _SURROUNDINGS if ignores_gpu else (*_SURROUNDINGS, GPU_MEMORY)
 
 
 def loggers() -> list[logging.Logger]:

@@ -139,7 +139,8 @@ class ImportRecorder(ImportObserver):
             return "takes GPU memory"
         if own := requested & self._own_modules:
             return f"imports the project's {min(own)}"
-        if both := self._changed_by_script & {*step.changes, *process_state.SURROUNDINGS}:
+        used = {*step.changes, *process_state.surroundings(step.modules[0])}
+        if both := self._changed_by_script & used:
             return f"follows the script's change of {min(both)}"
         if process_state.FOLDER in step.changes:
             return f"changes {process_state.FOLDER}"

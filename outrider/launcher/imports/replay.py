@@ -50,6 +50,7 @@ class Replay:
         self._read: set[str] = set()
         self._scanned: set[str] = set()
         self._loading_pid = 0
+        self._before_module: Callable[[], None] = lambda: None
         sys.addaudithook(self._audit)
 
     def load_named(self, steps: Iterable[ImportStep]) -> None:
@@ -58,8 +59,9 @@ class Replay:
             self.steps.append(self.load(step))
         del self._namespaces
 
-    def load_recorded(self, steps: Iterable[ImportStep]) -> None:
+    def load_recorded(self, steps: Iterable[ImportStep], before_module: Callable[[], None]) -> None:
         """Repeat imports, and take back the effects that `PreloadedImports` puts in their place."""
+        self._before_module = before_module
         variables = process_state.variables()
         path = list(sys.path)
         filters = list(warnings.filters)
@@ -172,6 +174,7 @@ class Replay:
         if not self._loading_pid or self._loading_pid != os.getpid():
             return
         if event == "exec" and isinstance(arguments[0], CodeType):
+            self._before_module()
             self._on_code(arguments[0])
         elif event in _FILE_EVENTS:
             flags = arguments[2] if event == "open" else 0
