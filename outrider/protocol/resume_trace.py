@@ -40,6 +40,8 @@ EventKind = Literal[
     "changed",  # a file is new or altered, by whichever program
     "handler",  # the script handles SIGTERM
     "signal",  # it gets SIGTERM
+    "varied",  # the value with this name has had other contents wherever the script reads it
+    "used",  # such a value has gone into more than text
     "stopped",  # the rank waits to be killed
     "interrupted",  # the same, in a write
     "unsaved",  # the same, without a snapshot
@@ -113,6 +115,7 @@ class Plan(NamedTuple):
         began_t: when the check began, in seconds since 1970. Older files are the user's.
         outputs: the folders in which the script's files appear.
         is_deterministic: torch's deterministic algorithms are switched on.
+        varied: the names of values that get other contents, to test their effect.
     """
 
     name: str
@@ -128,6 +131,7 @@ class Plan(NamedTuple):
     began_t: float = 0.0
     outputs: Sequence[str] = ()
     is_deterministic: bool = False
+    varied: Sequence[str] = ()
 
 
 class TraceEvent(NamedTuple):
