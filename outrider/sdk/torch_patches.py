@@ -64,6 +64,8 @@ class Patch(enum.Enum):
     SAVE = PatchTarget(
         "torch.serialization", "_open_zipfile_writer", "protecting a script's checkpoints"
     )
+    SAFETENSORS = PatchTarget("safetensors", "serialize_file", "protecting a script's checkpoints")
+    SAFETENSORS_TORCH = SAFETENSORS._replace(module="safetensors.torch")
     NEW_OPTIMIZER = PatchTarget(
         "torch.optim.optimizer", "Optimizer.__init__", "telling set-up from the first step"
     )
