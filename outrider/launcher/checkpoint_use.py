@@ -101,6 +101,7 @@ class CheckpointUse:
                     self._on_event(event, arguments)
 
         sys.addaudithook(audit)
+        self._install_in_safetensors()
 
     def install_in_torch(self) -> None:
         """Observe `torch.save` too, which opens its file in C++. Needs a loaded torch."""
@@ -115,6 +116,20 @@ class CheckpointUse:
 
         torch_patches.install(Patch.SAVE, wrap, again=True)
 
+    def _install_in_safetensors(self) -> None:
+        """Guard its native writer, under each name that is loaded. A standby may have both."""
+
+        def wrap(plain: Function) -> Function:
+            def serialize(tensors: Any, filename: Any, *arguments: Any, **named: Any) -> Any:
+                self._protect(filename)
+                return plain(tensors, filename, *arguments, **named)
+
+            return serialize
+
+        for patch in (Patch.SAFETENSORS, Patch.SAFETENSORS_TORCH):
+            if hasattr(sys.modules.get(patch.value.module), patch.value.path):
+                torch_patches.install(patch, wrap)
+
     def on_first_step(self) -> None:
         """End the script's start: what it reads from here on is not what it resumes from."""
         self._is_starting = False
@@ -126,6 +141,8 @@ class CheckpointUse:
             self._record(CheckpointEvidence.UNSEEN, f"files written by {name}")
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if self._earlier:
+            self._install_in_safetensors()
         match event:
             case "open":
                 path, _, flags = arguments

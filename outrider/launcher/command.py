@@ -281,8 +281,8 @@ class Arguments(TypedDict):
     "--max-restarts",
     type=click.IntRange(0),
     help="Maximum number of restarts after failures. Restarts that the site orders do not count. "
-    f"Default: {RESTARTS}, but no restart if it could overwrite the checkpoint of a script that "
-    "does not resume.",
+    f"Default: {RESTARTS}. Unless a number above 0 is given, no restart replaces the checkpoint of "
+    "a script that does not resume.",
 )
 @_option("--rdzv-endpoint", help="HOST:PORT of the first node. Default: from Slurm.")
 @_option("--rdzv-id", help="Name of the job. Default: $OUTRIDER_JOB, else the scheduler's.")

@@ -119,6 +119,23 @@ def test_restarted_script_replaces_checkpoints_only_after_it_has_read_one(
     assert (status, f"would replace {tmp_path}/out/model.pt" in errors) == (is_kept, is_kept)
 
 
+@pytest.mark.real
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "saves",
+    [
+        "torch.save(torch.tensor(int(attempt)), 'out/model.pt')",
+        "from safetensors.torch import save_file\n"
+        "save_file({attempt: torch.ones(1)}, 'out/model.safetensors'); save('out/model.pt')",
+    ],
+)
+def test_native_writers_replace_no_unread_checkpoint(start: Start, tmp_path: Path, saves: str):
+    script = STEPS_AND_SAVES.format(start="import torch", saves=saves)
+    status, _, errors = end(start(script, "--preload=none"))
+    first = min((tmp_path / "out").iterdir(), key=lambda path: path.stat().st_mtime_ns)
+    assert (status, f"would replace {first}" in errors) == (1, True), errors
+
+
 @pytest.mark.parametrize("is_whole", [False, True])
 def test_an_archive_that_a_kill_has_cut_short_is_no_checkpoint(tmp_path: Path, is_whole: bool):
     path = tmp_path / "last.pt.tmp"
