@@ -233,7 +233,12 @@ def measure_realistic(commands: list[list[str]], caches: Path) -> Restart:
         def ranks() -> list[int]:
             return [int(path.name.partition("-")[2]) for path in folder.glob("stepped-*")]
 
-        wait_until(lambda: len(ranks()) == 2 and is_idle(roots), log)
+        def has_standbys() -> bool:  # one that pauses looks idle
+            return log.read_text().count("for the next start") >= sum(
+                OURS[2] in c for c in commands
+            )
+
+        wait_until(lambda: len(ranks()) == 2 and has_standbys() and is_idle(roots), log)
         before = cpu_seconds(roots)
         began = time.monotonic()
         os.kill(roots[1] if len(roots) > 1 else max(ranks()), signal.SIGKILL)
