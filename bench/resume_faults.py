@@ -6,8 +6,8 @@ The script is `tests/support/jobs/own_checkpoints_train.py`; its starts are fork
 Unless it is `complete`, it loses the harmless values in `LOST`. Each fault runs without and with
 noisy gradients, and without and with `--accept` for those values.
 
-Exit status 1 if a fault passes, or fewer than 18 are found or 16 named first. Also if a correct
-variant does not list exactly what it loses as "cannot tell", or fails once that is accepted.
+Exit status 1 if a fault is not found, or fewer than 16 are named first. Also if a correct variant
+does not pass without `--accept`.
 """
 
 import importlib
@@ -20,17 +20,10 @@ from typing import Any
 
 #: A sum that is only printed, and a generator from which the loader draws an unused seed.
 LOST = ("loss_sum", "loader.generator")
-#: Each correct variant, and what it loses.
-CORRECT = {
-    "plain": LOST,
-    "dry-run accumulate": LOST,
-    "noise": LOST,
-    "noise dry-run accumulate": LOST,
-    # Without a seed, later steps are no reference for a time, or for the last checkpoint's dict.
-    "unseeded": (*LOST, "began", "state[..]"),
-    "complete": (),
-    "noise complete": (),
-}
+CORRECT = (
+    *("plain", "dry-run accumulate", "noise", "noise dry-run accumulate", "unseeded"),
+    *("complete", "noise complete"),
+)
 
 #: Takes the script's words and the accepted names, and returns the JSON report.
 Check = Callable[[str, Sequence[str]], Any]
@@ -39,7 +32,7 @@ Check = Callable[[str, Sequence[str]], Any]
 def finds_faults(
     check: Check, faults: Mapping[str, tuple[str, str]], variant: str, accepted: Sequence[str]
 ) -> bool:
-    """Return whether no fault passes, and enough of them are found and named."""
+    """Return whether all faults are found, and enough of them named."""
     found = named = passed = 0
     for fault, (source, pattern) in faults.items():
         report = check(f"{variant} {fault}", accepted)
@@ -50,22 +43,15 @@ def finds_faults(
         print(f"{fault} ({source}): {detail or report['reason'] or 'exact'}", flush=True)
     title = f"{variant}, accepting {', '.join(accepted) or 'nothing'}"
     print(f"{title}: found {found} of {len(faults)}, named {named}, passed {passed}")
-    return found >= 18 and named >= 16 and not passed
+    return found == len(faults) and named >= 16 and not passed
 
 
-def passes_correct(check: Check, words: str, lost: Sequence[str]) -> bool:
-    """Return whether the check names just what a variant loses, and passes if that is accepted."""
+def passes_correct(check: Check, words: str) -> bool:
+    """Return whether a correct variant passes with nothing accepted."""
     report = check(words, ())
-    listed = report.get("not_compared", {})
-    why = report.get("difference") or ", ".join(listed) or report["reason"]
+    why = report.get("difference") or report.get("not_compared") or report["reason"]
     print(f"correct, {words}: {report['outcome']} {why}", flush=True)
-    if not lost:
-        return bool(report["passed"])
-    is_named = report["outcome"] == "cannot tell" and set(listed) == set(lost)
-    report = check(words, lost)
-    why = report.get("difference") or report["reason"]
-    print(f"correct, {words}, accepting {', '.join(lost)}: {report['outcome']} {why}", flush=True)
-    return is_named and bool(report["passed"])
+    return bool(report["passed"])
 
 
 def main() -> int:
@@ -78,7 +64,7 @@ def main() -> int:
         options = ["--steps=14", *(f"--accept={name}" for name in accepted)]
         return forked_check(script.train, *options, "train", "{scratch}", *words.split())
 
-    results = [passes_correct(check, words, lost) for words, lost in CORRECT.items()]
+    results = [passes_correct(check, words) for words in CORRECT]
     for accepted, variant in itertools.product((LOST, ()), ("plain", "noise")):
         results.append(finds_faults(check, script.FAULTS, variant, accepted))
     return int(not all(results))

@@ -7,6 +7,7 @@ import copy
 import functools
 import itertools
 import json
+import math
 import os
 import random
 import shutil
@@ -15,6 +16,7 @@ import sys
 from fractions import Fraction
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from support.forked_checks import Forked, forked_check
@@ -394,11 +396,122 @@ def test_a_lost_value_leaves_the_result_open_until_it_is_accepted():
     options = ("--accept=stage", "--accept=sums", "--accept=history")
     words = ("train", "{scratch}", "prints")
     report = forked_check(train_with_variables, *words, place=WITHIN)
-    lost = {"seen", "stage", "sums['printed']", "sums['tensor']", "len(history)"}
+    lost = {"seen", "stage", "sums['tensor']", "len(history)"}
     assert lost <= set(report["not_compared"]) & set(report["without_effect"])
     report = forked_check(train_with_variables, *options, *words, place=WITHIN)
     assert (report["outcome"], list(report["not_compared"])) == ("cannot tell", ["seen"])
     assert report["reason"].startswith("seen is 0 in place of 40: ")
+
+
+def train_with_sum(folder, use):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1, 1)
+    average = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(model.parameters())
+    path, first, total = Path(folder, "last.pt"), 0, 0.0
+    if path.exists():
+        weights, first = torch.load(path)
+        model.load_state_dict(weights)
+    for step, index in zip(range(first, 8), range(8) if use == "index" else [0] * 8, strict=False):
+        if index == 1000:
+            optimizer.param_groups[0]["lr"] /= 2
+        loss = model(torch.ones(1)).sum()
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        total += loss.item()
+        print(f"{total / (step + 1):.2f}", round(total, 2))
+        USES[use](total)
+        if step % 3 == 2:
+            average.eval()
+        torch.save((model.state_dict(), step + 1), path)
+
+
+USES = {
+    "text": str,
+    "index": str,
+    "comparison": lambda value: value % 1000 == 999,
+    "numpy": lambda value: np.float64(1e99) < value,
+    "torch": lambda value: torch.ones(()) * value > 1e30,
+    "native": lambda value: math.sqrt(value * value) > 500 and torch.rand(1),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("use", USES)
+def test_a_lost_number_passes_only_if_it_goes_into_nothing_but_text(use):
+    report = forked_check(train_with_sum, "--steps=8", "train", "{scratch}", use, place=WITHIN)
+    unsettled = {"text": [], "index": ["index"]}.get(use, ["total"])
+    assert (report["passed"], list(report["not_compared"])) == (not unsettled, unsettled)
+    assert "total" in report["without_effect"]
+    if unsettled:
+        again = f"--steps=8 --json --accept={unsettled[0]} -- train '{{scratch}}' {use}"
+        assert report["next_command"] == f"outrider check-resume {again}"
+
+
+@pytest.mark.slow
+def test_a_lost_number_that_later_code_reads_leaves_the_result_open():
+    def train_until_plateau(folder):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        path, first, total = Path(folder, "last.pt"), 0, 0.0
+        if path.exists():
+            weights, first = torch.load(path)
+            model.load_state_dict(weights)
+        for step in range(first, 8):
+            model(torch.ones(1)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            total += 1
+            if step == 1000:
+                optimizer.param_groups[0]["lr"] /= total
+            torch.save((model.state_dict(), step + 1), path)
+
+    report = forked_check(train_until_plateau, "train", "{scratch}", place=WITHIN)
+    assert (report["outcome"], list(report["not_compared"])) == ("cannot tell", ["total"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("draws", [False, True])
+def test_a_lost_generator_passes_only_if_just_loaders_draw_from_it(draws):
+    def train_in_epochs(folder):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        path, first = Path(folder, "last.pt"), 0
+        if path.exists():
+            weights, first = torch.load(path)
+            model.load_state_dict(weights)
+        for epoch in range(first, 4):
+            if draws and torch.rand(()) > 2:
+                return
+            for batch in torch.utils.data.DataLoader(torch.ones(3, 1)):
+                model(batch).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            torch.save((model.state_dict(), epoch + 1), path)
+
+    report = forked_check(train_in_epochs, "train", "{scratch}", place="at an epoch's end")
+    assert list(report["not_compared"]) == ["torch.get_rng_state()"] * draws
+    assert report["passed"] != draws
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("suffix", "outcome"), [("", "differs"), ("/other", "cannot tell")])
+def test_a_script_that_fails_on_its_checkpoint_differs_unless_its_path_was_wrong(suffix, outcome):
+    def train_with_options(folder, checkpoint=None):
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        if checkpoint:
+            torch.load(checkpoint)
+        for _ in range(5):
+            model(torch.ones(1)).backward()
+            optimizer.step()
+            torch.save((model.state_dict(), Fraction(1)), Path(folder, "last.pt"))
+
+    arguments = ("--steps=5", NEWEST + suffix, "train", "{scratch}")
+    assert forked_check(train_with_options, *arguments, place=WITHIN)["outcome"] == outcome
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from outrider.cli.check_resume.accepted import Accepted
+from outrider.cli.check_resume.accepted import Accepted, patterns
 from outrider.cli.check_resume.baseline import Baseline
 from outrider.cli.check_resume.comparison import KillOutcome, align, conclude, judge, settle
 from outrider.cli.check_resume.kills import Kill, choose_kills
@@ -244,6 +244,26 @@ def test_the_items_of_a_lost_list_do_not_crowd_out_other_names():
     for event in run.traces[0][2:]:
         event.values.update(dict.fromkeys(names, RecordedValue(ValueKind.VARIABLE, "", "1")))
     assert "(see --accept): history, patience:" in report(run, run, run, start(4))
+
+
+def test_unsettled_values_are_grouped_by_object_without_its_weights():
+    modes = ["ema.training", "ema.module.training", "ema.module[0].training"]
+    names = [*modes, "meter.sum", "sums['a']", "sums['b'][0]", "torch.get_rng_state()"]
+    assert patterns(names) == ["ema*.training", "meter.sum", "sums", "torch.get_rng_state()"]
+    accepted = Accepted(patterns(names))
+    assert all(map(accepted.has_name, names)) and not accepted.has_name("ema.module[0].weight")
+
+
+def test_changed_weights_are_named_before_a_mode():
+    def job(first, mode, **texts):
+        found = start(first, gradient="g{}", **texts)
+        for event in found.traces[0]:
+            event.values["ema.training"] = RecordedValue(ValueKind.VARIABLE, "gradient", mode)
+        return found
+
+    run = job(0, "False", weight_copy="a{}", buffer="{}")
+    resumed = job(4, "True", weight_copy="b{}", buffer="0")
+    assert report(run, run, run, resumed).startswith("DIFFERS: weight_copy")
 
 
 def test_a_resume_that_times_out_has_no_verdict():

@@ -1,7 +1,8 @@
 """The differences that the user has accepted. No I/O."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from typing import Final
 
 from outrider.cli.check_resume.baseline import ValuePair
@@ -24,6 +25,30 @@ KIND_NAMES: Final = {
     ValueKind.GRADIENT: "gradients",
     ValueKind.PART: "attached objects",
 }
+
+#: A container's length or item; the container's name stands for them.
+_ITEM: Final = re.compile(r"(?:len\()?(.+?)(?:\[[^\[]*\])*\)?(?<!\(\))")
+
+
+def patterns(names: Iterable[str]) -> list[str]:
+    """Return few patterns that accept these values, and no other attribute of their objects."""
+    groups: dict[tuple[str, str], list[str]] = {}
+    for name in names:
+        container = item[1] if (item := _ITEM.fullmatch(name)) else name
+        parts = re.split(r"[.\[]", container)
+        groups.setdefault((parts[0], parts[-1]), []).append(container)
+    found = []
+    for (_, attribute), group in groups.items():
+        objects = [name.removesuffix(f".{attribute}") for name in group]
+        common = "".join(
+            column[0] for column in takewhile(_is_uniform, zip(*objects, strict=False))
+        )
+        found.append(f"{common}*.{attribute}" if len(set(group)) > 1 else group[0])
+    return found
+
+
+def _is_uniform(letters: Sequence[str]) -> bool:
+    return len(set(letters)) == 1
 
 
 class Accepted:

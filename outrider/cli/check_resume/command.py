@@ -11,11 +11,13 @@ from pathlib import Path
 from typing import Final
 
 import click
+from click.core import ParameterSource
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from outrider.base.command_line.options import reject_nan
 from outrider.base.command_line.terminal import progress_bar
 from outrider.base.errors import InputError
+from outrider.base.shell_commands import quote
 from outrider.base.system.linux import landlock_version
 from outrider.cli.check_resume import report
 from outrider.cli.check_resume.accepted import Accepted
@@ -25,9 +27,11 @@ from outrider.cli.check_resume.comparison import (
     KillOutcome,
     align,
     conclude,
+    effects,
     judge,
     judge_start,
     settle,
+    untested,
     why_not_killed,
 )
 from outrider.cli.check_resume.kills import LAST, SECOND, Kill, choose_kills
@@ -162,8 +166,24 @@ def check_resume(
     finally:
         signal.signal(signal.SIGTERM, handler)
     verdict = conclude(baseline, outcomes, accepted)
-    click.echo((report.as_json if as_json else report.as_text)(baseline, outcomes, verdict))
+    again = _with_options(report.next_options(baseline, outcomes, steps)) if verdict.reason else ""
+    click.echo((report.as_json if as_json else report.as_text)(baseline, outcomes, verdict, again))
     return _STATUS[verdict.outcome]
+
+
+def _with_options(further: Sequence[str]) -> str:
+    """Return this check's command line with further options; empty: it has them all."""
+    context = click.get_current_context()
+    words = []
+    for option in context.command.params:
+        name = str(option.name)
+        is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if is_given and isinstance(option, click.Option):
+            values = context.params[name] if option.multiple else [context.params[name]]
+            words += [option.opts[0] + ("" if option.is_flag else f"={value}") for value in values]
+    new = [word for word in further if word not in words]
+    words = ["outrider", "check-resume", *words, *new, "--", *context.params["command"]]
+    return " ".join(map(quote, words)) if new else ""
 
 
 def _with_python(command: Sequence[str]) -> Sequence[str]:
@@ -254,9 +274,27 @@ class _Check:
                 outcomes += self._kill(baseline, kill)
         return [
             outcome
-            for outcome in settle(outcomes)
+            for outcome in settle(outcomes, self._test_effects(baseline, kills, outcomes))
             if not outcome.kill.is_late or outcome.difference or outcome.reason
         ]
+
+    def _test_effects(
+        self, baseline: Baseline, kills: Sequence[Kill], outcomes: Sequence[KillOutcome]
+    ) -> dict[str, str]:
+        """Repeat the earliest kill, and vary the lost values in its resume."""
+        passed = {outcome.kill for outcome in outcomes if outcome.has_passed}
+        plain = [kill for kill in kills if kill in passed and not (kill.in_file or kill.by_signal)]
+        if not (plain and (names := untested(settle(outcomes)))):
+            return {}
+        kill = min(plain, key=lambda kill: kill.after_step or 0)._replace(then=None)
+        starts = [self._killed_job(kill)]
+        outcome = self._resume_job(baseline, kill, starts, has_diverged=False, varied=names)
+        return effects(names, starts[-1], outcome, outcomes)
+
+    def _killed_job(self, kill: Kill) -> CommandStart:
+        self._scratch.reset()
+        start = self._start(f"kill {kill.description}", self._command, self._until(kill))
+        return self._rule.select(start)
 
     def _no_checkpoint(self, run: CommandStart) -> InputError:
         if run.uses_sdk:
@@ -277,7 +315,7 @@ class _Check:
             return None
         command = self._resume_after(kill, [self._rule.select(killed)])
         resumed = self._start("trial resume", command, self._plan._replace(name="trial", steps=1))
-        if resumed.status and has_placeholder and not self._rule.patterns:
+        if resumed.status and has_placeholder and not (self._rule.patterns or resumed.read):
             reason = f"`{shlex.join(command)}` failed: {resumed.last_error()}"
             raise InputError(f"{reason}; name what {NEWEST} stands for", key="--checkpoint")
         self._rule.assume(killed, resumed.read)
@@ -337,11 +375,9 @@ class _Check:
         if first.after_step is None:
             yield KillOutcome(first, "not reached")
             return
-        self._scratch.reset()
-        start = self._start(f"kill {first.description}", self._command, self._until(first))
-        starts = [self._rule.select(start)]
-        if not (start.uses_sdk or first.by_signal):  # up to its kill, nothing has disturbed it
-            baseline.add(start)
+        starts = [self._killed_job(first)]
+        if not (starts[0].uses_sdk or first.by_signal):  # up to its kill, nothing has disturbed it
+            baseline.add(starts[0])
         outcome = self._resume_job(baseline, first, starts, has_diverged=False)
         is_unread = first.is_tentative and outcome.first_step != first.after_step + 1
         yield KillOutcome(first, "not reached") if is_unread and outcome.has_passed else outcome
@@ -351,7 +387,13 @@ class _Check:
             yield KillOutcome(first.then, "not reached")
 
     def _resume_job(
-        self, baseline: Baseline, kill: Kill, starts: list[CommandStart], *, has_diverged: bool
+        self,
+        baseline: Baseline,
+        kill: Kill,
+        starts: list[CommandStart],
+        *,
+        has_diverged: bool,
+        varied: Sequence[str] = (),
     ) -> KillOutcome:
         """Resume a killed job, and add that start to its `starts`."""
         assert kill.after_step is not None
@@ -365,6 +407,7 @@ class _Check:
         plan = plan._replace(
             name=f"resume-{len(starts)}",
             steps=plan.steps - done,
+            varied=varied,
             signal_in=plan.signal_in and plan.signal_in - done,
         )
         command = self._resume_after(kill, starts)

@@ -7,13 +7,15 @@ from typing import Final, Literal, NamedTuple
 from outrider.cli.check_resume.accepted import Accepted
 from outrider.cli.check_resume.baseline import ABSENT, SCHEDULES, Baseline, pair_events
 from outrider.cli.check_resume.kills import SECOND, Kill
-from outrider.cli.check_resume.step_comparison import Difference, LostValue, StepComparison
+from outrider.cli.check_resume.step_comparison import LATER, Difference, LostValue, StepComparison
 from outrider.cli.check_resume.traces import CommandStart
 from outrider.protocol.resume_trace import TraceEvent, ValueKind
 
 #: What may differ between two first steps of a seeded script.
 _UNRELATED_TO_STEP: Final = frozenset(kind for kind in ValueKind if kind > ValueKind.BATCH)
 _NO_PARAMETERS: Final = "no parameters could be compared"
+_USED: Final = "it is not restored, and the script uses it for more than text"
+_CHANGES: Final = "it is not restored, and the training changes if all such values are varied"
 _NOTHING_ACCEPTED: Final = Accepted()
 
 
@@ -200,8 +202,36 @@ def _with_failure(
     return outcome._replace(result="differs", difference=failure, reason="")
 
 
-def settle(outcomes: Sequence[KillOutcome]) -> list[KillOutcome]:
-    """Judge the values that resumes have lost to their end, unless another one recomputed them."""
+def untested(outcomes: Sequence[KillOutcome]) -> list[str]:
+    """Return the lost values whose effect decides the result of these settled kills."""
+    if any(outcome.difference or outcome.has_diverged for outcome in outcomes):
+        return []
+    doubts = (item for outcome in outcomes for item in outcome.not_compared.items())
+    return list(dict.fromkeys(name for name, why in doubts if why == LATER))
+
+
+def effects(
+    names: Sequence[str], varied: CommandStart, outcome: KillOutcome, others: Sequence[KillOutcome]
+) -> dict[str, str]:
+    """Return why each value leaves the result open, after a resume that has varied them all.
+
+    An empty reason: it has no effect. One that has may still be right, as a count of this start's
+    steps is, so it convicts no script.
+    """
+    lost = {item.value.name for other in others for item in other.lost}.union(names)
+    is_same = outcome.has_passed and not outcome.has_diverged
+    is_same &= all(item.value.name in lost for item in outcome.lost if item.doubt)
+    tested = "" if is_same else _CHANGES
+    reasons = {name: tested if name in varied.texts("varied") else LATER for name in names}
+    return reasons | dict.fromkeys(varied.texts("used"), _USED)
+
+
+def settle(outcomes: Sequence[KillOutcome], tested: Mapping[str, str] = {}) -> list[KillOutcome]:
+    """Judge the values that resumes have lost to their end, unless another one recomputed them.
+
+    Args:
+        tested: the result of `effects`.
+    """
     recomputed = {name for outcome in outcomes for name in outcome.recomputed}
 
     def settled(outcome: KillOutcome) -> KillOutcome:
@@ -211,8 +241,8 @@ def settle(outcomes: Sequence[KillOutcome]) -> list[KillOutcome]:
             values = [item.value for item in state if (item.step, item.rank) == (step, rank)]
             difference = Difference(step, rank, values)
             return outcome._replace(result="differs", difference=difference, reason="")
-        doubts = {item.value.name: item.doubt for item in lost if item.doubt}
-        doubts = {**outcome.not_compared, **doubts}
+        reasons = ((item.value.name, tested.get(item.value.name, item.doubt)) for item in lost)
+        doubts = {**outcome.not_compared, **{name: why for name, why in reasons if why}}
         outcome = outcome._replace(not_compared=doubts)
         if doubts and outcome.has_passed:
             name, why = next(iter(doubts.items()))

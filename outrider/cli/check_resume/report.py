@@ -5,9 +5,10 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from outrider.cli.check_resume.accepted import KIND_NAMES
+from outrider.cli.check_resume.accepted import KIND_NAMES, patterns
 from outrider.cli.check_resume.baseline import Baseline, ValuePair
 from outrider.cli.check_resume.comparison import KillOutcome, ResumeVerdict
+from outrider.cli.check_resume.kills import SECOND
 from outrider.cli.check_resume.step_comparison import Difference, in_order
 from outrider.protocol.resume_trace import LOSS, ValueKind
 
@@ -24,8 +25,25 @@ _FAILURES: Final = {
 }
 
 
-def as_text(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: ResumeVerdict) -> str:
-    """Return the report: the first difference or the verdict, then one line for each kill."""
+def next_options(baseline: Baseline, outcomes: Sequence[KillOutcome], steps: int) -> list[str]:
+    """Return the further options with which a check that cannot tell may get a verdict."""
+    doubts = _not_compared(outcomes)
+    options = [f"--accept={pattern}" for pattern in patterns(doubts)]
+    if baseline.divergence and not doubts:
+        options.append("--deterministic")
+    if not doubts and (SECOND, "not reached") in ((o.kill.description, o.result) for o in outcomes):
+        options.append(f"--steps={2 * steps}")
+    return options
+
+
+def as_text(
+    baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: ResumeVerdict, command: str = ""
+) -> str:
+    """Return the report: the first difference or the verdict, then one line for each kill.
+
+    Args:
+        command: the check to run next; empty: there is none.
+    """
     shown: set[str] = set()
     ranks = len(baseline.run.traces)
     if first := _first_difference(outcomes):
@@ -67,17 +85,24 @@ def as_text(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
         lines.append("That changes the training, so computed state was compared only as restored.")
     doubts = _not_compared(outcomes)
     for why in dict.fromkeys(doubts.values()):
-        names = _without_list_items([name for name in doubts if doubts[name] == why])
+        names = patterns(name for name in doubts if doubts[name] == why)
         lines.append(f"Not settled (see --accept): {_some(names, _UNSETTLED_MAX)}: {why}.")
     if first:
         notes = dict.fromkeys(note for item in outcomes if item.difference for note in item.notes)
         lines += [f"The SDK logged: {note}" for note in list(notes)[:_NOTES_MAX]]
     elif names := [name for name in _without_effect(outcomes) if name not in doubts]:
-        lines.append(f"Not restored, with no effect seen in these steps: {_some(names)}.")
+        lines.append(f"Not restored, with no effect seen in these steps: {_some(patterns(names))}.")
+    if command:
+        condition = (
+            "If the training does not depend on these values, run" if doubts else "Next, run"
+        )
+        lines += [f"{condition}:", f"    {command}"]
     return "\n".join(lines)
 
 
-def as_json(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: ResumeVerdict) -> str:
+def as_json(
+    baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: ResumeVerdict, command: str = ""
+) -> str:
     """Return the report as one JSON object."""
     kills = [
         {
@@ -106,6 +131,7 @@ def as_json(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
             "difference_without_fault": _fields(_divergence(baseline)),
             "loss_noise": min(baseline.loss_noise, sys.float_info.max),
             "kills": kills,
+            "next_command": command,
         }
     )
 
@@ -199,14 +225,6 @@ def _not_compared(outcomes: Sequence[KillOutcome]) -> dict[str, str]:
 def _checkpoint(baseline: Baseline) -> list[str]:
     files = next(reversed(baseline.run.checkpoints().values()), [])
     return list(dict.fromkeys(file.path for file in files))
-
-
-def _without_list_items(names: Sequence[str]) -> list[str]:
-    """Name a list of another length once, as `--accept` takes it."""
-    lists = {name: name[4:-1] for name in names if name.startswith("len(")}
-    items = tuple(f"{name}[" for name in lists.values())
-    shortened = (lists.get(name, name) for name in names)
-    return [name for name in shortened if not name.startswith(items)]
 
 
 def _some(names: Sequence[str], count: int = _OTHERS_MAX) -> str:

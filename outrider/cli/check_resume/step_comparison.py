@@ -29,7 +29,7 @@ _COPIES: Final = frozenset({ValueKind.WEIGHT_COPY, ValueKind.WEIGHT_VECTOR})
 _INDIRECT: Final = _COPIES | {ValueKind.SCHEDULER, ValueKind.OPTIMIZER_ATTRIBUTE, ValueKind.PART}
 _ADVICE: Final = "seed the script's random generators, and try --deterministic"
 _UNSTABLE: Final = f"it differs even between undisturbed runs: {_ADVICE}"
-_LATER: Final = "it is not restored, and may have an effect after these steps"
+LATER: Final = "it is not restored, and may have an effect after these steps"
 _HIDDEN: Final = "it is not restored, and other differences would hide its effect"
 _FROZEN: Final = "the training changes it in only one of the undisturbed and the resumed run"
 #: Fewer changes of a tensor may depend on the data, as those of the best weights do.
@@ -235,7 +235,8 @@ class StepComparison:
         for value in values:
             # A checkpoint in a variable holds the live tensors under a second name.
             is_alias = not texts.isdisjoint((value.expected, value.found))
-            is_alias |= value.expected == ABSENT and value.name.endswith("[..]")
+            # Without a seed, the first items of a container stand for the rest.
+            is_alias |= value.name.endswith("[..]") and (value.expected == ABSENT or self._is_wide)
             if value.is_one_sided and is_alias and value.kind in (*_COPIES, ValueKind.TENSOR):
                 continue
             # A step in which the job is killed has no parts, and a first step has only one pass.
@@ -276,6 +277,7 @@ class StepComparison:
         """Return whether a number has started over that, like a best score, catches up by luck."""
         return (
             value.kind == ValueKind.VARIABLE
+            and not _is_mode(value)
             and self._baseline.is_initial(rank, value)
             and ("inf" in value.found or not self._baseline.changes_in_most_steps(rank, value))
         )
@@ -363,7 +365,8 @@ class StepComparison:
         direct = next((value for value in values if self._is_direct(rank, value)), None)
         if direct and direct.kind in (*_DRAWN, ValueKind.OPTIMIZER):
             values = list(dict.fromkeys([direct, *values]))
-        if direct and direct.kind > ValueKind.BATCH:  # the forward pass may depend on these
+        # The forward pass may depend on these, but state that has changed before it does not.
+        if direct and min(value.kind for value in state[rank]) > ValueKind.BATCH:
             trained = baseline.trained_modules(rank)
             modes = [value for value in others if _is_mode(value) and value.owner in trained]
             values = list(dict.fromkeys([*modes, *values]))
@@ -378,7 +381,7 @@ class StepComparison:
         """Return None for what only describes a start, such as its first step or its checkpoint."""
         baseline = self._baseline
         kind = last.kind
-        lost = LostValue(step, rank, first if first.kind == kind else last, doubt=_LATER)
+        lost = LostValue(step, rank, first if first.kind == kind else last, doubt=LATER)
         is_state = kind in _COPIES or (baseline.is_state(rank, last) and kind != ValueKind.GRADIENT)
         has_moved = (first.expected, first.found) != (last.expected, last.found)
         if self._is_noisy and not (first.is_one_sided or last.is_one_sided):

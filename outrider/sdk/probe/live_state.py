@@ -36,6 +36,7 @@ from outrider.sdk.state.script_objects import (
     script_frames,
 )
 
+DEFAULT_GENERATOR: Final = "torch.get_rng_state()"
 #: Attributes that are followed through objects of libraries.
 _DEPTH_MAX: Final = 5
 #: Objects in all, levels of containers, and items below one name. The rest is listed as unread.
@@ -140,9 +141,9 @@ def _roots() -> tuple[list[_Found], list[_Found]]:
     frameworks = []
     for frame in reversed(script_frames()):
         code = frame.f_code
-        is_own = _is_own_module(str(frame.f_globals.get("__name__")))
+        is_scripts = is_own_module(str(frame.f_globals.get("__name__")))
         for name, value in frame_variables(frame):
-            if not is_own:
+            if not is_scripts:
                 if name == "self":
                     frameworks.append(_Found(type(value).__name__, value))
             elif not name.startswith("__") and variables.setdefault(name, value) is not value:
@@ -150,7 +151,7 @@ def _roots() -> tuple[list[_Found], list[_Found]]:
     for value in list(variables.values()):  # the script's other modules, of which it uses a part
         if type(value) in (types.ModuleType, types.FunctionType):
             module = str(value.__name__ if type(value) is types.ModuleType else value.__module__)
-            if module != "__main__" and _is_own_module(module):
+            if module != "__main__" and is_own_module(module):
                 members = vars(sys.modules[module]).items()
                 variables |= {
                     f"{module}.{key}": item
@@ -162,21 +163,20 @@ def _roots() -> tuple[list[_Found], list[_Found]]:
 
 
 @functools.cache
-def _is_own_module(name: str) -> bool:
+def is_own_module(name: str) -> bool:
+    """Return whether a module is part of the script's project."""
     file = getattr(sys.modules.get(name), "__file__", None)
     is_other = not file or INSTALLED.search(file) or name.partition(".")[0] == "outrider"
     return name == "__main__" or not is_other
 
 
-def _is_own(value: Any) -> bool:
+def is_own(value: Any) -> bool:
     """Return whether an object is of the script's own code, or a plain record."""
     kind = type(value)
     if kind is types.GeneratorType:
-        return bool(value.gi_frame) and _is_own_module(
-            str(value.gi_frame.f_globals.get("__name__"))
-        )
+        return bool(value.gi_frame) and is_own_module(str(value.gi_frame.f_globals.get("__name__")))
     is_record = issubclass(kind, argparse.Namespace | types.SimpleNamespace)
-    return is_record or _is_own_module(str((value if kind in _DEFINITIONS else kind).__module__))
+    return is_record or is_own_module(str((value if kind in _DEFINITIONS else kind).__module__))
 
 
 def _members(value: Any) -> dict[str, Any]:
@@ -186,9 +186,9 @@ def _members(value: Any) -> dict[str, Any]:
         for key, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # it has no value yet
                 members[key] = cell.cell_contents
-    elif type(value) is types.GeneratorType and value.gi_frame and _is_own(value):
+    elif type(value) is types.GeneratorType and value.gi_frame and is_own(value):
         members |= {key: item for key, item in value.gi_frame.f_locals.items() if key[0] != "."}
-    elif hasattr(type(value), "__slots__") and _is_own(value):
+    elif hasattr(type(value), "__slots__") and is_own(value):
         for key, slot in (item for base in type(value).__mro__ for item in vars(base).items()):
             if type(slot) is types.MemberDescriptorType:
                 with contextlib.suppress(AttributeError):
@@ -230,21 +230,21 @@ def _search(groups: Iterable[list[_Found]], state: _State) -> list[_Found]:
             ):
                 if id(value) in found or not _is_searched(value):
                     continue
-                is_own = _is_own(value)
+                is_scripts = is_own(value)
                 if len(found) >= limit:
-                    if is_own:
+                    if is_scripts:
                         state.add_unread(name.partition(".")[0].partition("[")[0])
                     break
                 found[id(value)] = _Found(name, value)
                 if not (number or depth) and _may_hold_state(value):
                     state.held.add(id(value))
-                members = _members(value) if is_own or depth < _DEPTH_MAX else {}
+                members = _members(value) if is_scripts or depth < _DEPTH_MAX else {}
                 if issubclass(type(value), torch.nn.Module):
                     members = _children(value) | {
                         key: item for key, item in members.items() if key not in _MODULE_ATTRIBUTES
                     }
                 queue += (
-                    (_Found(f"{name}.{key}", item), 0 if is_own else depth + 1)
+                    (_Found(f"{name}.{key}", item), 0 if is_scripts else depth + 1)
                     for key, item in members.items()
                     if type(item) not in SCALARS
                 )
@@ -254,7 +254,7 @@ def _search(groups: Iterable[list[_Found]], state: _State) -> list[_Found]:
 def _is_searched(value: Any) -> bool:
     kind = type(value)
     if kind in _DEFINITIONS:
-        return _is_own(value)
+        return is_own(value)
     package = str(kind.__module__).partition(".")[0]
     if package in ("outrider", "logging", "threading", "unittest", "tempfile"):
         return False
@@ -287,7 +287,7 @@ def _kind_of_attributes(value: Any) -> ValueKind | None:
             return ValueKind.ATTRIBUTE
         if hasattr(kind, "state_dict") and (hasattr(kind, "step") or hasattr(kind, "update")):
             return ValueKind.VARIABLE
-    is_read = _is_own(value) or issubclass(kind, torch.utils.data.Sampler)
+    is_read = is_own(value) or issubclass(kind, torch.utils.data.Sampler)
     return ValueKind.VARIABLE if is_read else None
 
 
@@ -369,7 +369,7 @@ class _State:
 
     def add_default_generators(self) -> None:
         states = {
-            "torch.get_rng_state()": torch.get_rng_state(),
+            DEFAULT_GENERATOR: torch.get_rng_state(),
             "random.getstate()": random.getstate(),
         }
         if numpy_random := sys.modules.get("numpy.random"):

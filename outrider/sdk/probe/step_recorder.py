@@ -26,6 +26,7 @@ from outrider.protocol.resume_trace import LOSS, RecordedValue, TraceEvent, Valu
 from outrider.sdk.probe.live_state import leaves, read_state
 from outrider.sdk.probe.rank_trace import RankTrace
 from outrider.sdk.probe.value_text import describe, plain_tensors, record
+from outrider.sdk.probe.variations import Variations
 from outrider.sdk.torch_patches import Function, Patch, call_after
 
 _PASSES_MAX: Final = 256
@@ -55,6 +56,7 @@ class StepRecorder:
         #: The iterator that gave the last batch, and its count; the same at the last step's end.
         self._fetched = self._fetched_before = (0, 0)
         self._loaded_buffers: dict[tuple[int, str], RecordedValue | None] = {}
+        self._variations = Variations(trace)
         self._make_deterministic()
         modules.register_module_forward_pre_hook(self._eager_hook(self._before_forward))
         modules.register_module_forward_hook(
@@ -170,8 +172,10 @@ class StepRecorder:
 
     def _after_fetch(self, iterator: Any) -> None:
         # Not `id`: the next pass's iterator may get the same address.
-        number = vars(iterator).setdefault("_outrider_number", time.monotonic_ns())
-        self._fetched = (number, iterator._num_yielded)
+        if "_outrider_number" not in vars(iterator):
+            iterator._outrider_number = time.monotonic_ns()
+            self._variations.on_loader_seed(getattr(iterator, "_base_seed", -1))
+        self._fetched = (iterator._outrider_number, iterator._num_yielded)
 
     def _before_update(self, optimizer: Any, arguments: Any, named: Any) -> Any:
         self._updating.append(optimizer)
@@ -209,6 +213,7 @@ class StepRecorder:
         if self._state is None:
             models = [] if self._last_model is None else [self._last_model]
             self._state = read_state(self._updating, models, self._loaded_buffers)
+            self._variations.vary()
 
     def _after_update(self, optimizer: Any, *_: Any) -> None:
         self._updating.pop()
