@@ -395,7 +395,6 @@ class Coordinator:
             return
         if (known := combined(self.layout.checkpoints, seen)) != self.layout.checkpoints:
             self.layout = replace(self.layout, checkpoints=known)
-            self._members_changed = True
         if seen.evidence == CheckpointEvidence.UNREAD:
             self._finish(1, restart_refusal(seen), now)
 

@@ -19,6 +19,8 @@ CHECKPOINT_NAME: Final = re.compile(
     r"|progress|step|epoch|model|weights|\.(?:pth?|safetensors|pkl|npz)$)",
     re.IGNORECASE,
 )
+#: Without these words, a file that has no tensors may be a record of progress, which costs no work.
+_STATE_WORDS: Final = re.compile("ckpt|checkpoint|snapshot|state|model|weights", re.IGNORECASE)
 #: The times of files lag behind the clock by up to a tick of the kernel.
 _TICK_SECONDS: Final = 0.02
 #: The last record of a zip archive without a comment: its size and its signature.
@@ -52,11 +54,9 @@ class EarlierCheckpoints:
         for file in below if os.path.isdir(path) and not os.path.islink(path) else [Path(path)]:
             found = self._status(file)
             # The time of access shows a read by native code or another rank, if the mount keeps it.
-            if found and max(found.st_mtime, found.st_atime) < self._began_t:
-                name = file.stem if may_precede_load else file.name
-                signs = (CHECKPOINT_NAME.match(name), has_tensors(file))
-                if (all if may_precede_load else any)(signs) and not _is_partly_written(file):
-                    return str(file)
+            is_unread = found and max(found.st_mtime, found.st_atime) < self._began_t
+            if is_unread and _is_checkpoint(file, may_precede_load) and not _is_cut_short(file):
+                return str(file)
         return ""
 
     def _status(self, path: str | Path, *, follows_links: bool = False) -> os.stat_result | None:
@@ -68,7 +68,14 @@ class EarlierCheckpoints:
         return None
 
 
-def _is_partly_written(path: Path) -> bool:
+def _is_checkpoint(path: Path, may_be_options: bool) -> bool:
+    if may_be_options:
+        return bool(CHECKPOINT_NAME.match(path.stem)) and has_tensors(path)
+    is_named = CHECKPOINT_NAME.match(path.name) and _STATE_WORDS.search(path.name)
+    return bool(is_named) or has_tensors(path)
+
+
+def _is_cut_short(path: Path) -> bool:
     """Return whether a file is an archive, as `torch.save` writes one, that lacks its end."""
     size_bytes, signature = _ZIP_END
     with path.open("rb") as file:

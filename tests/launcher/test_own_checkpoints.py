@@ -107,6 +107,7 @@ CACHES = "load('cache.pt'); os.path.exists('cache.pt') or save('cache.pt')"
         ("shutil.rmtree('out', ignore_errors=True)", IN_PLACE, True),
         ("os.path.exists('out/model.pt') and os.remove('out/model.pt')", IN_PLACE, True),
         (CACHES, IN_PLACE, True),
+        ("", f"pathlib.Path('progress.txt').write_text('1'); {IN_PLACE}", True),
         ("load('out/model.pt')", f"save('out/best.pt'); {IN_PLACE}", False),
         ("save('options.pkl'); load('out/model.pt')", f"save('options.pkl'); {IN_PLACE}", False),
     ],
