@@ -281,8 +281,8 @@ class Arguments(TypedDict):
     "--max-restarts",
     type=click.IntRange(0),
     help="Maximum number of restarts after failures. Restarts that the site orders do not count. "
-    f"Default: {RESTARTS}, but no restart if it could overwrite the checkpoint of a script that "
-    "does not resume.",
+    f"Default: {RESTARTS}. Unless a number above 0 is given, no restart replaces the checkpoint of "
+    "a script that does not resume.",
 )
 @_option("--rdzv-endpoint", help="HOST:PORT of the first node. Default: from Slurm.")
 @_option("--rdzv-id", help="Name of the job. Default: $OUTRIDER_JOB, else the scheduler's.")
@@ -456,7 +456,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> LaunchOptions
         nodes_min=counts[0],
         nodes_max=counts[1],
         max_restarts=RESTARTS if given["max_restarts"] is None else given["max_restarts"],
-        guards_checkpoints=given["max_restarts"] is None,
+        guards_checkpoints=not given["max_restarts"],
         has_snapshots=bool(environment.get("OUTRIDER_SNAPSHOTS")),
         # Adapters take a number above Slurm's ids for one that no scheduler knows.
         launch=launch_of(environment) or str(2**30 + randbelow(2**30)),
