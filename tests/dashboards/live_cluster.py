@@ -171,7 +171,9 @@ class Live:
     def has_had_data(self, expr: str) -> bool:
         """Return whether the expression had a value at any second of the run."""
         seconds = int(time.time() - self.began)
-        if expr not in self.with_data and with_numbers(self.prometheus.ask_range(expr, seconds)):
+        # A panel ranks the jobs of the range's end, by which this one may have finished.
+        moving = expr.replace(" @ end()", "")
+        if expr not in self.with_data and with_numbers(self.prometheus.ask_range(moving, seconds)):
             self.with_data.add(expr)
         return expr in self.with_data
 
