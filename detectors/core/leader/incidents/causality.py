@@ -25,6 +25,8 @@ SAME_GPU_SECONDS: Final = 3600.0
 JOB_EFFECTS: Final = with_symptom("exit", "stall", "slowness")
 SILENCE_FAULTS: Final = with_symptom("silence", "short_silence")
 PORT_FAULTS: Final = with_symptom("port")
+#: Faults that may rest on nothing but a node's silence.
+SILENT_FAULTS: Final = ("node.lost", "node.hung", "domain.lost")
 
 
 def is_exit(incident: Incident | Vote) -> bool:
@@ -56,7 +58,7 @@ def is_planned(incident: Incident) -> bool:
 
 def silent_nodes(incident: Incident) -> set[str]:
     """Return the nodes that an incident takes for lost, although their processes may still run."""
-    if incident.fault not in ("node.lost", "node.hung", "domain.lost"):
+    if incident.fault not in SILENT_FAULTS:
         return set()
     are_off = (piece.subject.node for piece in incident.evidence if piece.kind == "power")
     return set(incident.nodes).difference(are_off)

@@ -12,7 +12,12 @@ from msgspec import UNSET
 
 from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.council_state import Answer, JobRecord, OrderedAction, WantedRelease
-from detectors.core.leader.incidents.causality import is_commanded, is_program_error, silent_nodes
+from detectors.core.leader.incidents.causality import (
+    SILENT_FAULTS,
+    is_commanded,
+    is_program_error,
+    silent_nodes,
+)
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.nodes.node_states import NodeStateKeeper, broken_nodes
 from detectors.core.leader.nodes.node_table import NodeTable
@@ -56,7 +61,7 @@ REPEAT_SECONDS: Final = 120.0
 _NOTHING_TO_TELL: Final = frozenset({"no_target", "no_such_node", "not_supported"})
 _REMOVALS: Final = ("quarantine", "drain")
 #: Faults whose signs can go, and for how long they must have been gone, seconds.
-_PASSING_FAULTS: Final = ("node.lost", "node.hung", "domain.lost", "nic.down")
+_PASSING_FAULTS: Final = (*SILENT_FAULTS, "nic.down")
 STEADY_SECONDS: Final = 30.0
 
 

@@ -98,14 +98,18 @@ class OrderGate:
 
     def _early_drains(self, wanted: Sequence[WantedOrder], now: float) -> Iterator[WantedOrder]:
         """Yield a drain for each node in service whose quarantine has to wait for a snapshot."""
-        allowed = [order for order in wanted if self.limiter.refusal(order.request, now) is None]
-        if any(order.request.action == "snapshot" for order in allowed):
-            for order in allowed:
-                request = order.request
-                is_out = request.about in self._ordered.drained.keys() | self._ordered.quarantined
-                if request.action == "quarantine" and not is_out:
-                    drain = replace(request, action="drain")
-                    yield replace(order, request=drain, target=NodeTarget(node=request.about))
+
+        def allowed(action: str) -> Iterator[WantedOrder]:
+            orders = (order for order in wanted if order.request.action == action)
+            return (order for order in orders if self.limiter.refusal(order.request, now) is None)
+
+        if next(allowed("snapshot"), None) is None:
+            return
+        for order in allowed("quarantine"):
+            node = order.request.about
+            if node not in self._ordered.drained and node not in self._ordered.quarantined:
+                drain = replace(order.request, action="drain")
+                yield replace(order, request=drain, target=NodeTarget(node=node))
 
     def _action(
         self, order: WantedOrder, refusal: ActionRefusal | None, earlier: list[Action], now: float
