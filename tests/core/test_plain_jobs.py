@@ -11,6 +11,7 @@ from detectors.core.leader.scheduler_view import (
     SchedulerViews,
 )
 from detectors.core.leader.stored_state import decode_state, encode_state
+from detectors.core.witness.stuck_jobs import STUCK_SECONDS
 from detectors.ledger.views import JobStatus, read_leader_state
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
@@ -42,9 +43,21 @@ def start(cluster, job, *gpus):
         send(cluster, "rank_gpus", job, uuids=[[0, uuids[0]]], others=uuids[1:])
 
 
-def lose_gpu(cluster, gpu):
+def start_two_ranks(cluster):
+    slots = [["n1", 0], ["n2", 0]]
+    send(cluster, "job", "a", 1, slots=slots, synchronous=False, owner={"user": "ada"})
+
+
+def lose_gpu(cluster, gpu, seconds=STUCK_SECONDS + 3):
     cluster.signal("xid", node="n1", gpu=gpu, value=79, text=f"GPU {gpu} has fallen off the bus")
-    cluster.run(3)
+    cluster.run(seconds)
+
+
+def select(cluster):
+    cluster.policy = msgspec.convert(
+        {"mode": "act", "selected_jobs": [{"mode": "act", "names": ["*"]}]}, Policy
+    )
+    cluster.change_leader()
 
 
 def orders(cluster):
@@ -85,8 +98,46 @@ def test_a_broken_gpu_ends_only_the_jobs_that_use_it(cluster, gpus, ended):
     lose_gpu(cluster, 2)
     cluster.run(30)
     assert restarted(cluster) == ended
-    removal = "quarantine n1" if ended == list(gpus) else "drain n1"  # the first stops all ranks
-    assert {order for order in orders(cluster) if order.endswith("n1")} == {removal}
+    assert "drain n1" in orders(cluster)
+    assert ("quarantine n1" in orders(cluster)) == (ended == list(gpus))  # it stops all ranks
+
+
+def read_gpus(cluster, seconds, **loads):
+    for _ in range(seconds // 5):
+        for name, (util, watts) in loads.items():
+            data = {"util": util, "power_w": watts, "power_limit_w": 700}
+            cluster.signal("gpu_state", node="n1", gpu=int(name[-1]), data=data)
+        cluster.run(5)
+
+
+IDLE, SPINS, WORKS = (0, 70), (100, 120), (100, 600)
+
+
+@pytest.mark.parametrize(
+    ("before", "other", "ended"),
+    [(WORKS, SPINS, ["a"]), (WORKS, IDLE, ["a"]), (WORKS, WORKS, []), (IDLE, IDLE, [])],
+    ids=["a peer waits", "nothing works", "another trial goes on", "it writes its results"],
+)
+def test_a_plain_job_is_ended_only_if_it_is_stuck(cluster, before, other, ended):
+    start(cluster, "a", 2, 1)
+    read_gpus(cluster, 10, gpu1=before, gpu2=before)
+    lose_gpu(cluster, 2, seconds=1)
+    read_gpus(cluster, 25, gpu1=other)
+    assert orders(cluster) == {"drain n1"}
+    read_gpus(cluster, 900, gpu1=other)
+    assert restarted(cluster) == ended
+
+
+@pytest.mark.parametrize("has_next_trial", [False, True])
+def test_a_script_goes_on_after_its_program_has_failed_on_a_broken_gpu(cluster, has_next_trial):
+    start(cluster, "a", 2)
+    lose_gpu(cluster, 2, seconds=10)
+    send(cluster, "process_exit", "a", 1, rank=0)
+    report(cluster, "running", gpus={"n1": (2,)})
+    if has_next_trial:
+        start(cluster, "a")
+    cluster.run(900)
+    assert orders(cluster) == {"drain n1"}
 
 
 @pytest.mark.parametrize(
@@ -95,7 +146,7 @@ def test_a_broken_gpu_ends_only_the_jobs_that_use_it(cluster, gpus, ended):
 def test_a_job_with_unknown_gpus_that_fails_is_restarted_if_it_was_given_the_broken_one(
     cluster, given, ended
 ):
-    start(cluster, "a")
+    start_two_ranks(cluster)
     start(cluster, "b")
     lose_gpu(cluster, 2)
     (incident,) = cluster.council.open.values()
@@ -103,21 +154,21 @@ def test_a_job_with_unknown_gpus_that_fails_is_restarted_if_it_was_given_the_bro
     send(cluster, "process_exit", "a", 1, rank=0)
     cluster.run(5)
     report(cluster, "running", gpus=given)
-    cluster.run(10)
+    cluster.run(STUCK_SECONDS)
     assert restarted(cluster) == ended
-    assert state_of(cluster) == ("recovering" if ended else "running")
+    assert state_of(cluster) == ("recovering" if ended else "failed")
 
 
 def test_the_restart_of_a_neighbour_that_fails_is_offered_for_approval(cluster):
     cluster.policy = Policy(mode="advise")
     cluster.change_leader()
-    start(cluster, "a")
+    start_two_ranks(cluster)
     start(cluster, "b")
     lose_gpu(cluster, 2)
     (incident,) = cluster.council.open
     send(cluster, "process_exit", "a", 1, rank=0)
     report(cluster, "running", gpus={"n1": (2,)})
-    cluster.run(15)
+    cluster.run(STUCK_SECONDS + 5)
     assert f"approve {incident[:8]}" in cluster.council.state.jobs["a@7"].condition.advice
     cluster.command("approve", incident)
     assert restarted(cluster) == ["a"]
@@ -189,6 +240,7 @@ def test_an_order_without_effect_fails_only_a_job_that_a_fault_has_hit(cluster, 
 
 
 def test_a_job_that_fails_on_a_broken_gpu_is_restarted_after_that_incident_has_closed(cluster):
+    select(cluster)
     start(cluster, "a", 2)
     lose_gpu(cluster, 2)
     report(cluster, "cancelled")
@@ -389,8 +441,8 @@ def test_only_its_owner_is_told_of_a_dead_job_that_its_scheduler_cannot_restart(
     cluster, outcome, detail, state
 ):
     start(cluster, "a", 2)
-    send(cluster, "process_exit", "a", 1, rank=0)
     lose_gpu(cluster, 2)
+    send(cluster, "process_exit", "a", 1, rank=0)
     cluster.run(10)
     (order,) = (action for action in cluster.actions() if action.action == "restart")
     cluster.result(order, outcome, **detail)
@@ -418,17 +470,18 @@ def test_a_job_that_completes_after_one_of_its_programs_has_failed_is_finished(c
 
 
 def test_a_fault_that_is_reported_after_the_exit_gets_its_restart_at_once(cluster):
+    select(cluster)
     start(cluster, "a", 2)
     send(cluster, "process_exit", "a", 1, rank=0)
     cluster.run(3)
-    assert cluster.council.cluster.jobs["a@7"].is_inactive
-    lose_gpu(cluster, 2)
+    lose_gpu(cluster, 2, seconds=3)
     assert restarted(cluster) == ["a"]
     outages = (getattr(decision, "standstill", None) for decision in cluster.out)
     assert "policy" not in {outage.reason_code for outage in outages if outage}
 
 
 def test_a_dead_job_is_not_moved_to_a_spare_that_is_one_of_its_own_nodes(cluster):
+    select(cluster)
     (spare,) = cluster.fleet.spares
     slots = [["n1", 0], [spare, 0]]
     send(cluster, "job", "a", 1, slots=slots, synchronous=False, owner={"user": "ada"})
@@ -436,9 +489,8 @@ def test_a_dead_job_is_not_moved_to_a_spare_that_is_one_of_its_own_nodes(cluster
     for rank, code in enumerate((1, -15)):
         send(cluster, "process_exit", "a", code, rank=rank)
     cluster.run(3)
-    assert cluster.council.cluster.jobs["a@7"].is_inactive
     lose_gpu(cluster, 0)
-    (order,) = (action for action in cluster.actions() if action.action == "restart")
+    *_, order = (action for action in cluster.actions() if action.action == "restart")
     assert [(move.from_, move.to) for move in order.replace] == [("n1", None)]
 
 
@@ -488,11 +540,17 @@ def list_on_n1(cluster, bound=None, **fields):
 
 
 @pytest.mark.parametrize(
-    ("gpus", "xid", "moved"),
-    [(4, 79, ["team/a"]), (3, 79, []), (0, 79, []), (4, 64, [])],
+    ("gpus", "xid", "must"),
+    [(4, 79, True), (3, 79, False), (0, 79, False), (4, 64, False)],
     ids=["all GPUs", "some GPUs", "a claim", "a fault that ends no job"],
 )
-def test_a_job_without_ranks_leaves_a_lost_gpu_only_if_it_must_have_it(cluster, gpus, xid, moved):
+@pytest.mark.parametrize("is_selected", [False, True])
+def test_a_job_without_ranks_leaves_a_lost_gpu_only_if_it_is_selected_and_must_have_it(
+    cluster, gpus, xid, must, is_selected
+):
+    moved = ["team/a"] * (must and is_selected)
+    if is_selected:
+        select(cluster)
     cluster.signal("xid", node="n1", gpu=2, value=xid)
     cluster.run(3)
     list_on_n1(cluster, {"n1": {"team/a": True}}, gpus=gpus)
@@ -689,3 +747,12 @@ def test_a_false_alarm_withdraws_the_restart_of_a_job_that_still_runs(cluster, h
     cluster.council.observe(event, cluster.now)
     records = read_leader_state(encode_state(cluster.council.state))
     assert records.is_withdrawn("a@7", 1, order.decision_id) is not has_died
+
+
+def test_a_pod_that_was_last_seen_pending_stays_on_a_silent_node(cluster):
+    cluster.silence("n1")
+    cluster.run(60)
+    list_on_n1(cluster, {"n1": {"team/a": False}}, state="pending")
+    cluster.run(60)
+    removals = [action.target for action in cluster.actions() if action.node == "n1"]
+    assert removals and not any(target.unstarted for target in removals)

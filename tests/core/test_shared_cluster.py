@@ -306,7 +306,7 @@ def restarted_without_steps(**again):
     data = {"launch": "9", "uuids": [[0, "GPU-n1-0"]]}
     cluster.signal("rank_gpus", job="train", node="n1", source="nvml", data=data)
     cluster.signal("xid", node="n1", gpu=0, value=79)
-    cluster.run(8)
+    cluster.run(35)
     [order] = [action for action in cluster.actions() if action.action == "restart"]
     cluster.council.observe(
         ActionResult(decision_id=order.decision_id, outcome="done"), cluster.now

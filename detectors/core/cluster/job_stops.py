@@ -13,11 +13,14 @@ QUIET_SECONDS: Final = 10.0
 QUIET_STEPS: Final = 2.5
 
 
-def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> JobStop | None:
+def job_stop(
+    state: JobState, *, hangs: bool, stuck_t: float | None, policy: Policy, now: float
+) -> JobStop | None:
     """Return why a job makes no progress; None: it does, or nothing is known of it.
 
     Args:
         hangs: it is suspected of a hang.
+        stuck_t: since when a broken part has left it stuck, if it is a plain job.
     """
     kind: StopKind
     has_ended_unseen = state.has_ended_unseen
@@ -27,6 +30,9 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
     elif has_ended_unseen:
         kind = "stopped"
         since = state.unseen_exit_t
+    elif stuck_t is not None:
+        kind = "hang"
+        since = stuck_t
     elif state.failed_t is not None and (state.synchronous or not state.reported):
         kind = "failed"
         since = state.failed_t

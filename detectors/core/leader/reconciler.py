@@ -133,7 +133,10 @@ class Reconciler:
         restarted = {order.request.about for order in wanted if order.request.action == "restart"}
         restarted.update(incident.restarted)
         jobs = self._jobs.orders.affected_jobs(incident)
-        return not (wanted or restarted) or any(state.key not in restarted for state in jobs)
+        left = (state for state in jobs if state.key not in restarted)
+        return not (wanted or restarted) or any(
+            not self._store.may_go_on(state, incident) for state in left
+        )
 
     def _submit(self, wanted: Sequence[WantedOrder], now: float) -> list[Decision]:
         """Pass one incident's orders through the gate; with the first of them it is `acting`."""

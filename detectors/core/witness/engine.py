@@ -24,7 +24,7 @@ from detectors.core.witness.rule_list import RuleList
 from detectors.core.witness.rulebook import add_rules
 from outrider.catalogue.codes import CodeBook
 from outrider.config.policy import Policy
-from outrider.incidents import Decision
+from outrider.incidents import Decision, Vote
 from outrider.model.fleet import Fleet
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
@@ -192,9 +192,7 @@ class Engine:
             self.suspicions.abstain(False)
         decisions: list[Decision] = []
         if now >= self.suspicions.due:
-            decisions += (
-                with_bystanders(vote, self.cluster) for vote in self.suspicions.votes(now)
-            )
+            decisions += map(self._completed, self.suspicions.votes(now))
         if self.suspicions.dirty or self._requests:
             decisions += self._collect_decisions(now)
         decisions += self._views.on_time(decisions, now)
@@ -247,8 +245,13 @@ class Engine:
             due = min(due, self._abstain_until)
         self._deadline.t = due if due > 0.0 else 0.0
 
+    def _completed(self, vote: Vote) -> Vote:
+        vote = with_bystanders(vote, self.cluster)
+        self._views.stuck.note_vote(vote)
+        return vote
+
     def _collect_decisions(self, now: float) -> list[Decision]:
-        votes = (with_bystanders(vote, self.cluster) for vote in self.suspicions.changed(now))
+        votes = map(self._completed, self.suspicions.changed(now))
         decisions: list[Decision] = [*votes, *self._requests]
         self._requests.clear()
         return decisions

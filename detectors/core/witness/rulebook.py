@@ -35,6 +35,7 @@ from detectors.core.rules.metrics_stores import MetricsStoreRule
 from detectors.core.rules.network.port_links import PortLinkRule
 from detectors.core.rules.pcie import PciePortRule
 from detectors.core.witness.rule_list import RuleList
+from detectors.core.witness.stuck_jobs import StuckJobs
 from detectors.core.witness.witness_views import WitnessViews
 from outrider.catalogue.codes import CodeBook
 from outrider.incidents import CopyRequest, ProbeRequest
@@ -72,7 +73,8 @@ def add_rules(
     hangs = HangRule(context, silence.age, health.idle_gpu_of, request, silence.is_unseen)
     domains = DomainRule(context, arrivals, silence, locate, hangs.is_hung)
     unstable = UnstableNodeRule(context, silence.age, domains.is_unexplained)
-    views = WitnessViews(context, arrivals, silence, exits, hangs)
+    stuck = StuckJobs(context, health.loads)
+    views = WitnessViews(context, arrivals, silence, exits, hangs, stuck)
     rules.arrange(
         # Votes leave in this order. Parts come before jobs, so that a stall or an exit joins the
         # incident of its cause.
@@ -102,6 +104,7 @@ def add_rules(
             unstable,  # before `silence`, which forgets a node that has returned
             silence,
             domains,
+            stuck,
             views,
             JobProgressRule(context),
         ],

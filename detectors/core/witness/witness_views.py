@@ -12,6 +12,7 @@ from detectors.core.rules.base import Rule, RuleContext
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from detectors.core.rules.jobs.exits import ExitRule
 from detectors.core.rules.jobs.hang import HangRule
+from detectors.core.witness.stuck_jobs import StuckJobs
 from outrider.incidents import Decision, JobStop, StopKind, Vote, WitnessView
 from outrider.model.job_keys import from_short_form
 
@@ -36,12 +37,14 @@ class WitnessViews(Rule):
         silence: SilenceRule,
         exits: ExitRule,
         hangs: HangRule,
+        stuck: StuckJobs,
     ) -> None:
         super().__init__(context)
         self._arrivals = arrivals
         self._silence = silence
         self._exits = exits
         self._hangs = hangs
+        self.stuck = stuck
         self._due = NEVER if self.thresholds.is_ongoing else inf
         #: Jobs that the last view had as stopped.
         self._stops: dict[str, JobStop] = {}
@@ -75,7 +78,8 @@ class WitnessViews(Rule):
 
     def _stop_of(self, state: JobState, now: float) -> JobStop | None:
         hangs = state.key in self._hangs.suspected
-        stop = job_stop(state, hangs=hangs, policy=self.policy, now=now)
+        stuck_t = self.stuck.stuck_since(state, now)
+        stop = job_stop(state, hangs=hangs, stuck_t=stuck_t, policy=self.policy, now=now)
         if stop is not None and stop.kind == "quiet" and self._silence.is_unseen(state, now):
             return replace(stop, is_unseen=True)
         limit = self._hangs.stall_limits.get(state.key)

@@ -137,6 +137,30 @@ class IncidentStore:
         """Return whether a job has been plain in all its attempts."""
         return state.is_plain and not self.known.job(state.key).is_attached
 
+    def is_wanted_back(self, state: JobState) -> bool:
+        """Return whether a job's owner or the site's policy has asked for it to be restarted."""
+        return (
+            not self.is_plain(state)
+            or state.name in self.policy.jobs
+            or self.policy.selected_mode(state.name, state.user, state.owner) is not None
+        )
+
+    def may_go_on(self, state: JobState, incident: Incident) -> bool:
+        """Return whether a plain job may get on by itself: its hosts live, and it is not stuck."""
+        if self.is_wanted_back(state) or FAULTS[incident.fault].loses_host:
+            return False
+        rule = self.policy.faults.get(incident.fault)
+        restart = self.known.job(state.key).restart_of(state.attempt)
+        is_asked = is_about_job(incident) and rule is not None and rule.response == "restart"
+        needs_approval = incident.details.may_stop_jobs  # only then is a restart its response
+        if incident.fault == "domain.lost" or is_asked or needs_approval:
+            return False
+        if restart and restart.causes:
+            return False
+        outage = self.known.outages.get(state.key)
+        is_stuck = outage and (outage.incarnation, outage.kind) == (state.incarnation, "hang")
+        return not is_stuck or incident.fault == "gpu.ecc_contained"
+
     def moving_to(self, node: str) -> list[JobState]:
         """Return the jobs whose restart under way moves a slot to a node."""
         return [

@@ -361,7 +361,7 @@ class JobController:
         broken_gpus = self._store.gpu_faults_at(incident.subject.node or "", stopped_t)
         return (
             any(fault.response == "restart" for fault in broken_gpus)
-            or self.needs.is_wanted_back(state)
+            or self._store.is_wanted_back(state)
             or self.outages.keeps_restart(state)
             or (rule is not None and rule.response == "restart")
         )

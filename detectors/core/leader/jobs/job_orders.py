@@ -131,7 +131,12 @@ class JobOrders:
         }
         # An order that amends another must not end the ranks while they save for that one.
         saving = self._gate.answer(incident.id, "snapshot", state.key, state.attempt)
-        may_be_over = is_commanded(incident) or needs.is_wanted_back(state)
+        # A plain job is ended some time after its node's drain, which may not have arrived yet.
+        drained = incident.nodes if self._store.is_plain(state) else ()
+        drains = (self._gate.answer(incident.id, "drain", node) for node in drained)
+        awaited = [drain for drain in drains if drain and drain.outcome != "done"]
+        awaited += [saving] if saving and saving.is_under_way else []
+        may_be_over = is_commanded(incident) or self._store.is_wanted_back(state)
         has_lost_host = any(
             FAULTS[cause.fault].loses_host or cause.fault == "domain.lost"
             for cause in (incident, *self._store.open_on_job(state.key))
@@ -147,7 +152,7 @@ class JobOrders:
             needs.request(incident, state, plan),
             target,
             incident.explanation,
-            after=(saving.decision_id,) if saving and saving.is_under_way else (),
+            after=tuple(answer.decision_id for answer in awaited if answer.decision_id),
         )
 
     def _note_crash_loop(

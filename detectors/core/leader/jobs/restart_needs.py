@@ -85,26 +85,18 @@ class RestartNeeds:
         outage = self._outages.of(state)
         return is_bystander(incident, state.key) and (outage is None or outage.kind == "hang")
 
-    def is_wanted_back(self, state: JobState) -> bool:
-        """Return whether a job's owner or the site's policy has asked for it to be restarted."""
-        return (
-            not self._store.is_plain(state)
-            or state.name in self._policy.jobs
-            or self._policy.selected_mode(state.name, state.user, state.owner) is not None
-        )
-
     def is_left_to_scheduler(self, incident: Incident, state: JobState) -> bool:
         """Return whether a restart for an incident could leave a job worse off than none.
 
         It may still run on a silent node; or its scheduler has ended it, and a successor may have
-        started; or its script may go on, after a contained error or a rank's own failure.
+        started; or its script may go on.
         """
         if self._nodes.may_still_run(state, incident):
             return True
-        if is_commanded(incident) or self.is_wanted_back(state):
+        if is_commanded(incident) or self._store.is_wanted_back(state):
             return False
         scheduled = self._nodes.schedulers.job(state)
-        if (scheduled and scheduled.has_ended) or incident.fault == "gpu.ecc_contained":
+        if (scheduled and scheduled.has_ended) or self._store.may_go_on(state, incident):
             return True
         given = scheduled.gpus.get(str(incident.subject.node), ()) if scheduled else ()
         is_beside = state.key in (incident.details.bystanders or ())

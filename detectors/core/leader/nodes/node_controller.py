@@ -23,6 +23,7 @@ from detectors.core.leader.nodes.node_states import NodeStateKeeper, broken_node
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.nodes.repairs import repair_for, wanted_repairs
 from detectors.core.leader.nodes.unstarted_jobs import (
+    has_fence,
     has_ranks,
     hit_without_ranks,
     is_idle_on,
@@ -167,7 +168,9 @@ class NodeController:
             return True
         active = {job.key for job in cluster.jobs_on(node)}
         for key in cluster.node_jobs.get(node, ()):
-            if is_bystander(incident, key) and (key in active or _goes_on(records.get(key))):
+            state = cluster.jobs[key]
+            is_spared = is_bystander(incident, key) or self._store.may_go_on(state, incident)
+            if is_spared and (key in active or _goes_on(records.get(key))):
                 return True
         is_down = FAULTS[incident.fault].loses_host and node not in silent_nodes(incident)
         if is_down or node in self._ordered.quarantined:
@@ -184,6 +187,8 @@ class NodeController:
             may_work = pods_run and not self._cannot_work(node, name, incident)
             if may_work and (action == "drain" or has_ranks(name, cluster)):
                 continue  # it may finish there, or the job controller moves it
+            if node in silent_nodes(incident) and not has_fence(name, self._store):
+                continue  # its kubelet may have started the pod since
             jobs = jobs_called(name, cluster, policy)
             request = OrderRequest(
                 action=action, incident=incident.id, fault=incident.fault, jobs=jobs, nodes=[node]

@@ -31,6 +31,12 @@ def has_ranks(qualified: str, cluster: ClusterState) -> bool:
     return not all(state.is_inactive for state in _known(qualified, cluster))
 
 
+def has_fence(qualified: str, store: IncidentStore) -> bool:
+    """Return whether a second copy of a job would be stopped: it is known, and is not plain."""
+    states = _known(qualified, store.cluster)
+    return bool(states) and not any(map(store.is_plain, states))
+
+
 def is_idle_on(node: str, qualified: str, cluster: ClusterState, known: CouncilState) -> bool:
     """Return whether a job waits for a launcher on a broken node, which no restart would move."""
     states = [state for state in _known(qualified, cluster) if not state.is_inactive]
@@ -45,7 +51,7 @@ def is_idle_on(node: str, qualified: str, cluster: ClusterState, known: CouncilS
 
 
 def hit_without_ranks(node: str, incident: Incident, store: IncidentStore) -> set[str]:
-    """Return the jobs without ranks, as `namespace/name`, that must have a node's broken GPU.
+    """Return the selected jobs without ranks, as `namespace/name`, that must have a broken GPU.
 
     Only one with all of its GPUs must. None is hit by a fault that needs a second report.
     """
@@ -54,9 +60,11 @@ def hit_without_ranks(node: str, incident: Incident, store: IncidentStore) -> se
     if not ends_jobs or incident.fault in store.policy.faults:
         return set()
     jobs = filter(None, (store.known.job(key).listed for key in cluster.listed_on.get(node, ())))
-    running = (job for job in jobs if job.state == "running")
     return {
-        f"{job.namespace}/{job.name}" for job in running if job.gpus >= cluster.node[node].gpus > 0
+        f"{job.namespace}/{job.name}"
+        for job in jobs
+        if job.state == "running" and job.gpus >= cluster.node[node].gpus > 0
+        if store.policy.selected_mode(job.name, None, JobOwner(namespace=job.namespace))
     }
 
 

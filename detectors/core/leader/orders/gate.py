@@ -134,7 +134,7 @@ class OrderGate:
             target=order.target,
             fence=fence,
             deadline_seconds=deadlines.get(request.action, self._policy.action_deadline_seconds),
-            after=(*order.after, *_predecessors(order, earlier)),
+            after=tuple(dict.fromkeys((*order.after, *_predecessors(order, earlier)))),
             reason=order.reason,
             times_removed=order.times_removed,
             refusal=refusal,

@@ -684,13 +684,13 @@ class GpuHealthRule(Rule):
             return None
         return self.cluster.gpu_subject(idle[0]), _spin_text(spinning)
 
-    def loads(self, node: str, now: float) -> list[tuple[Gpu, str]]:
+    def loads(self, node: str, now: float, since: float) -> list[tuple[Gpu, str]]:
         """Return what the GPUs of a node do. Without its power, a busy one counts as spinning."""
         cards = self._nodes[node].cards if node in self._nodes else ()
         return [
             (card.gpu, gpu_load(card.util, card.power or 0.0))
             for card in cards
-            if card.util is not None and now - card.seen_t <= LASTS_SECONDS
+            if card.util is not None and card.seen_t >= max(since, now - LASTS_SECONDS)
         ]
 
     def describe_idle_gpu(self, gpu: Gpu, now: float) -> str | None:

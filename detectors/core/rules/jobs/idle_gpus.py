@@ -25,8 +25,8 @@ BUSY_SECONDS: Final = 600.0
 #: A fault may explain idle GPUs if it began within this time of their last work, seconds.
 FAULT_SECONDS: Final = 60.0
 
-#: (node, now) -> its GPUs with recent readings, each `idle`, `spinning` or `working`.
-LoadReader = Callable[[str, float], Iterable[tuple[Gpu, str]]]
+#: (node, now, since) -> its GPUs with readings since then, each `idle`, `spinning` or `working`.
+LoadReader = Callable[[str, float, float], Iterable[tuple[Gpu, str]]]
 
 
 @dataclass(slots=True)
@@ -110,7 +110,7 @@ class IdleGpuRule(Rule):
         loads = [
             (gpu, load, owner.rank)
             for node in state.node_ranks
-            for gpu, load in self._loads(node, now)
+            for gpu, load in self._loads(node, now, -inf)
             if (owner := self.cluster.rank_on(node, gpu.index, gpu.uuid)).job == state.key
         ]
         idle = [(gpu, rank) for gpu, load, rank in loads if load == "idle"]
