@@ -299,6 +299,7 @@ def _load_server(cert_file: str, key_file: str) -> tuple[ssl.SSLContext, Validit
         )
     try:
         context = _lenient(ssl.create_default_context(ssl.Purpose.CLIENT_AUTH))
+        context.num_tickets = 0  # agents resume no sessions
         # Without `password` an encrypted key would make OpenSSL ask at the terminal, and wait.
         context.load_cert_chain(cert_file, key_file, password=lambda: "")
         return context, _test_handshake(context, cert_file)
