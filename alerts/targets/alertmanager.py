@@ -12,6 +12,7 @@ import json
 import math
 import time
 import weakref
+from base64 import b64encode
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from typing import Final
@@ -38,7 +39,7 @@ from detectors.ledger.protocol import Ledger, LedgerError, OutboxRow
 from detectors.ledger.views import IncidentView, read_leader_state
 from outrider.base.json_types import JsonObject
 from outrider.config.alerts import AlertsConfig
-from outrider.config.targets import AlertmanagerTarget
+from outrider.config.targets import AlertmanagerTarget, split_login
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import UNREADABLE
 
@@ -88,7 +89,11 @@ class AlertmanagerSender(Pager):
         self._site = site
         self._switches = switches
         self._redactor = Redactor(settings.redact)
-        self._token = read_token(target.token_file)
+        self._headers = {}
+        if token := read_token(target.token_file):
+            self._headers["Authorization"] = f"Bearer {token}"
+        elif login := read_token(target.login_file):
+            self._headers["Authorization"] = f"Basic {b64encode(login.encode()).decode()}"
         self._session: aiohttp.ClientSession | None = None
         self._repeater: asyncio.Task[None] | None = None
         self._follow_ups: set[asyncio.Task[None]] = set()
@@ -244,7 +249,6 @@ class AlertmanagerSender(Pager):
     async def _active_alerts(self) -> list[_ActiveAlert]:
         """Return this site's alerts, from the first member that answers."""
         assert self._session is not None
-        headers = {"Authorization": f"Bearer {self._token}"} if self._token else {}
         matchers = ['source="outrider"', f"cluster={json.dumps(self._site)}"]
         failures = []
         for url in self._target.urls:
@@ -252,7 +256,7 @@ class AlertmanagerSender(Pager):
                 async with self._session.get(
                     f"{url.rstrip('/')}/api/v2/alerts",
                     params=[("filter", matcher) for matcher in matchers],
-                    headers=headers,
+                    headers=self._headers,
                     allow_redirects=False,
                     timeout=aiohttp.ClientTimeout(total=self._target.timeout_seconds),
                 ) as answer:
@@ -278,7 +282,9 @@ class AlertmanagerSender(Pager):
         attempts = await asyncio.gather(*(self._post_one(url, alerts, now_wall) for url in urls))
         accepted = [attempt for attempt in attempts if attempt.outcome == "accepted"]
         chosen = (accepted or attempts)[0]
-        reasons = {url: attempt.reason for url, attempt in zip(urls, attempts, strict=True)}
+        reasons = {
+            split_login(url)[0]: sent.reason for url, sent in zip(urls, attempts, strict=True)
+        }
         return Attempt(
             outcome="retry" if chosen.outcome == "gone" else chosen.outcome,
             reason=chosen.reason,
@@ -290,13 +296,12 @@ class AlertmanagerSender(Pager):
 
     async def _post_one(self, url: str, alerts: list[JsonObject], now_wall: float) -> Attempt:
         assert self._session is not None
-        headers = {"Authorization": f"Bearer {self._token}"} if self._token else {}
         timeout = aiohttp.ClientTimeout(total=self._target.timeout_seconds)
         try:
             async with self._session.post(
                 f"{url.rstrip('/')}/api/v2/alerts",
                 json=alerts,
-                headers=headers,
+                headers=self._headers,
                 allow_redirects=False,
                 timeout=timeout,
             ) as answer:

@@ -299,6 +299,6 @@ def replace_secret(path: Path, text: str) -> None:
     """Write a file with mode 0600 in place of an existing one. Raises InputError."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(path, text.encode("ascii"), private=True)
+        replace_file(path, text.encode(), private=True)
     except OSError as error:
         raise InputError(f"cannot be written: {error.strerror}", file=str(path)) from None

@@ -2,6 +2,7 @@
 
 from fnmatch import fnmatchcase
 from typing import Literal
+from urllib.parse import unquote
 
 from msgspec import Struct
 
@@ -56,6 +57,8 @@ class AlertmanagerTarget(Struct, frozen=True, kw_only=True, forbid_unknown_field
     types: tuple[str, ...] = ()
     #: File with a bearer token, for a proxy that requires one.
     token_file: SitePath = ""
+    #: File with `user:password` in one line, for HTTP basic authentication instead of a token.
+    login_file: SitePath = ""
     #: Seconds after which open incidents are posted again, as Prometheus does, so that a restarted
     #: Alertmanager receives them. At least 1 and at most a quarter of `hold_seconds`.
     repeat_seconds: float = 60.0
@@ -400,6 +403,12 @@ def check_url(url: str) -> None:
     """Raise ValueError unless `url` is an HTTP or HTTPS URL."""
     if not url.startswith(("http://", "https://")):
         raise ValueError(f"url must start with http:// or https:// (is {url!r})")
+
+
+def split_login(url: str) -> tuple[str, str]:
+    """Return a URL without its `user:password`, and that login; empty: it has none."""
+    login = url.partition("://")[2].partition("/")[0].rpartition("@")[0]
+    return (url.replace(f"{login}@", "", 1), unquote(login)) if login else (url, "")
 
 
 def check_attempts(timeout_seconds: float, attempts_max: int) -> None:

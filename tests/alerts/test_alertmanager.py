@@ -14,6 +14,7 @@ import aiohttp
 import msgspec
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from alerts.page_text import alert_level, alert_name
 from alerts.rules.alertmanager_config import configuration
@@ -23,6 +24,7 @@ from alerts.targets.alertmanager import AlertmanagerSender
 from drills.harness.ports import free_port
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig, Receiver
+from outrider.config.security import replace_secret
 from outrider.config.targets import AlertmanagerTarget
 from testbed.deliveries import Leader, row, until
 from testbed.stored_incidents import incident_write
@@ -291,6 +293,33 @@ async def test_an_alert_that_is_over_at_once_lasts_a_moment_and_ends(cluster, le
         await until(has_ended)
     finally:
         await am.close()
+
+
+@pytest.mark.parametrize("in_file", [True, False])
+async def test_a_login_is_sent_and_never_recorded(leader, tmp_path, in_file: bool) -> None:
+    async def take(request: web.Request) -> web.Response:
+        is_known = request.headers.get("Authorization") == "Basic Ym9iOm1hZGUtdXA="
+        return web.json_response([], status=200 if is_known else 401)
+
+    application = web.Application()
+    application.router.add_route("*", "/api/v2/alerts", take)
+    replace_secret(tmp_path / "login", "bob:made-up")
+    async with TestServer(application) as server:
+        url = f"http://127.0.0.1:{server.port}"
+        target = AlertmanagerTarget(
+            name="am",
+            urls=(url if in_file else url.replace("//", "//bob:made-up@"),),
+            login_file=str(tmp_path / "login") if in_file else "",
+            timeout_seconds=60.0,
+        )
+        am = AlertmanagerSender(target, AlertsConfig(), leader.ledger, "site", {})
+        await write(leader, picture())
+        await am.open()
+        try:
+            done = await am.send(row("first", "incident.confirmed", incident="i1"), time.time())
+        finally:
+            await am.close()
+    assert done.outcome == "accepted" and list(done.detail.members) == [url]
 
 
 async def test_an_incident_that_grows_is_posted_again_soon(cluster, leader, monkeypatch) -> None:

@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import os
 import random
+import re
+import shutil
 import socket
 import ssl
 import tracemalloc
@@ -11,19 +13,24 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import aiohttp
+import msgspec
 import pytest
 from aiohttp import web
 from click.testing import CliRunner, Result
 from tls_files import authority
 
+from detectors.ledger import make_ledger
 from detectors.witness.api.server import _TlsProtocol, serve
 from drills.harness.ports import free_port
-from outrider.base.system.tls import client_context, server_context
+from outrider.base.system.tls import client_context, server_context, verifying_context
 from outrider.cli.operators.doctor import check_certificates
 from outrider.cli.settings.certificates import AGENT_NAME
 from outrider.cli.settings.command import config
+from outrider.config.ledger import LedgerSection
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
+
+GUIDE = (Path(__file__).parents[2] / "docs/how-to/witnesses.md").read_text()
 
 
 @pytest.fixture(autouse=True)
@@ -93,6 +100,52 @@ def test_a_running_listener_and_its_clients_follow_a_renewal() -> None:
     changed = {name for name, content in secrets().items() if content != before[name]}
     assert changed == {"witness.pem", "agent.pem"}
     assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (owner, 0o640)
+
+
+@pytest.mark.parametrize("before", ["head", "192.0.2.3", "2001:db8::1"])
+def test_clients_with_the_address_from_before_accept_a_renewed_certificate(before: str) -> None:
+    init(before)
+    file = Path("outrider.toml")
+    file.write_text(file.read_text().replace(f'"{before}"', '"head.example"'))
+    assert renew().exit_code == 0
+    for host in (before, "head.example"):
+        assert presented(listener_of("witness"), client_context("secrets/ca.pem"), host)
+
+
+@pytest.mark.real
+@pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")
+async def test_the_guides_etcd_admits_witnesses_and_no_node() -> None:
+    await asyncio.to_thread(init, "m1,m2,m3")
+    options = re.findall(r"--[\w-]+(?:=secrets/\S+|-cert-auth)", GUIDE)
+    url, peer = (f"https://127.0.0.1:{free_port()}" for _ in range(2))
+    options += [f"--{name}-client-urls={url}" for name in ("listen", "advertise")]
+    options += [f"--{name}-peer-urls={peer}" for name in ("listen", "initial-advertise")]
+    etcd = await asyncio.create_subprocess_exec(
+        "etcd", *options, f"--initial-cluster=default={peer}"
+    )
+
+    async def admits(name: str) -> bool:
+        trust = verifying_context("secrets/ca.pem")
+        if name:
+            trust.load_cert_chain(f"secrets/{name}.pem")
+        with contextlib.suppress(aiohttp.ClientError):
+            async with aiohttp.ClientSession() as session:
+                return (await session.get(f"{url}/health", ssl=trust)).ok
+        return False
+
+    try:
+        while not await admits("witness"):
+            assert etcd.returncode is None
+            await asyncio.sleep(0.1)
+        assert not await admits("agent") and not await admits("")
+        section = read_config("outrider.toml").get(LedgerSection)
+        ledger = make_ledger(msgspec.structs.replace(section, endpoints=(url,)))
+        await ledger.open()
+        assert await ledger.incidents() == []
+        await ledger.close()
+    finally:
+        etcd.kill()
+        await etcd.wait()
 
 
 def test_a_second_file_in_the_folder_replaces_no_certificate() -> None:

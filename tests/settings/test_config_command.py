@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from alerts.secret_files import read_token
 from outrider.base.errors import InputError
 from outrider.cli.settings import first_file
 from outrider.cli.settings.command import config, settings
@@ -42,6 +43,17 @@ def run(*words: str) -> str:
     return done.output
 
 
+def test_a_login_in_the_url_is_written_to_no_file_that_nodes_get(here: Path) -> None:
+    url = ("--alertmanager", "https://bob:made%40up@alerts/a@b")
+    run("init", "--nodes", "gpu1", "--gpus", "8", *url)
+    found = {setting.key: setting.value for setting in settings(Path("outrider.toml"))}
+    assert found["alerts.alertmanagers[0].urls"] == ("https://alerts/a@b",)
+    assert read_token(str(found["alerts.alertmanagers[0].login_file"])) == "bob:made@up"
+    with pytest.raises(InputError, match="login_file"):
+        run("init", "--for", "kubernetes", *url)
+    assert not Path(first_file.VALUES_FILE).exists()
+
+
 def test_writes_what_slurm_knows(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(first_file, "scontrol", lambda *words: SCONTROL.get(" ".join(words), ""))
     run("init", "--witnesses", "m[1-3]", "--alertmanager", "http://alerts:9093")
@@ -52,7 +64,7 @@ def test_writes_what_slurm_knows(here: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert found["fleet.nodes[1].gpus"] == 8
     assert found["fleet.nodes[1].switch"] == "leaf1"
     assert "fleet.nodes[2].node" not in found  # has no GPU
-    assert found["ledger.endpoints"] == tuple(f"http://m{n}:2379" for n in (1, 2, 3))
+    assert found["ledger.endpoints"] == tuple(f"https://m{n}:2379" for n in (1, 2, 3))
     assert found["alerts.slurm[0].name"] == "slurm"
     assert found["alerts.alertmanagers[0].urls"] == ("http://alerts:9093",)
     assert found["alerts.console_url"].endswith(":9481/console/#/incident/{incident}")
@@ -125,7 +137,7 @@ def test_puts_ipv6_addresses_into_brackets(here: Path) -> None:
     witnesses = ",".join(f"2001:db8::{n}" for n in (1, 2, 3))
     run("init", "--nodes", "n1", "--gpus", "8", "--witnesses", witnesses)
     found = {setting.key: setting.value for setting in settings(Path("outrider.toml"))}
-    assert found["ledger.endpoints"] == tuple(f"http://[2001:db8::{n}]:2379" for n in (1, 2, 3))
+    assert found["ledger.endpoints"] == tuple(f"https://[2001:db8::{n}]:2379" for n in (1, 2, 3))
 
 
 @pytest.mark.parametrize("kind", ["hosts", "kubernetes"])

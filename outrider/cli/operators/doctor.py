@@ -97,7 +97,7 @@ MEMORY_FILE_SYSTEMS: Final = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
 ARRIVAL_SECONDS: Final = 3.0
 AGENT_START_SECONDS: Final = 15.0
 REPAIR: Final = "repair the node before it gets work (docs/how-to/repair.md)"
-RENEW: Final = "install a valid certificate and its key (docs/how-to/tls.md)"
+RENEW: Final = "install a valid certificate, its key and its authority (docs/how-to/tls.md)"
 OWN_FOLDER: Final = "make it writable for this user, or choose another folder in"
 
 CheckState = Literal["ok", "warn", "fail", "unknown"]
@@ -602,7 +602,7 @@ def request_orders(
         if error.status in (401, 403):
             fix = credential_fix
         return CheckResult(check, "fail", f"{member.url} answers, but {why}", fix)
-    except InputError as error:
+    except (InputError, ssl.SSLCertVerificationError) as error:
         return CheckResult(check, "fail", str(error), RENEW)
     except (OSError, http.client.HTTPException) as error:
         reason = str(error) or type(error).__name__

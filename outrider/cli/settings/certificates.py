@@ -2,7 +2,7 @@
 
 import ipaddress
 import os
-from collections.abc import Iterable
+from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
@@ -65,12 +65,12 @@ def issue_certificates(config: Config, *, renew: bool = True) -> list[Path]:
             files[ca_file.with_suffix(".key")] = _key_pem(authority)
             files[ca_file] = _certificate_pem(authority)
         for (cert_file, key_file), hosts in names.items():
-            _check_replaceable(Path(cert_file), authority)
+            before = _names_in(Path(cert_file), authority)
             if not renew and Path(cert_file).exists():
                 if not all(accepts_host(cert_file, key_file, host) for host in hosts):
                     raise InputError("is for other machines: remove it first", file=cert_file)
                 continue
-            issued = _issue("Outrider", dict.fromkeys(hosts), authority)
+            issued = _issue("Outrider", dict.fromkeys((*hosts, *before)), authority)
             files[Path(key_file)] = _key_pem(issued)
             own_key = _key_pem(issued) if cert_file == key_file else b""
             files[Path(cert_file)] = _certificate_pem(issued) + own_key
@@ -96,17 +96,21 @@ def _read_authority(ca_file: Path) -> _Issued:
     raise InputError(reason, file=str(ca_file))
 
 
-def _check_replaceable(path: Path, authority: _Issued) -> None:
+def _names_in(path: Path, authority: _Issued) -> list[str]:
+    """Return the names that a renewal keeps: clients with the configuration before use them."""
     try:
-        x509.load_pem_x509_certificate(path.read_bytes()).verify_directly_issued_by(authority[0])
-    except FileNotFoundError:
-        return
+        certificate = x509.load_pem_x509_certificate(path.read_bytes())
+        certificate.verify_directly_issued_by(authority[0])
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        return [str(name.value) for name in names.value]
+    except FileNotFoundError, x509.ExtensionNotFound:
+        return []
     except InvalidSignature, TypeError, ValueError:
         reason = "is not from the site's own authority: to replace it, remove it first"
         raise InputError(reason, file=str(path)) from None
 
 
-def _issue(name: str, hosts: Iterable[str] = (), authority: _Issued | None = None) -> _Issued:
+def _issue(name: str, hosts: Collection[str] = (), authority: _Issued | None = None) -> _Issued:
     """Return a server's certificate with a new key; without `authority`, a new authority."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
@@ -136,9 +140,12 @@ def _issue(name: str, hosts: Iterable[str] = (), authority: _Issued | None = Non
         )
     )
     if not is_authority:
+        uses = [ExtendedKeyUsageOID.SERVER_AUTH]
+        if AGENT_NAME not in hosts:  # etcd admits witnesses, and no GPU node
+            uses.append(ExtendedKeyUsageOID.CLIENT_AUTH)
         builder = builder.add_extension(
             x509.SubjectAlternativeName(map(_general_name, hosts)), critical=False
-        ).add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+        ).add_extension(x509.ExtendedKeyUsage(uses), critical=False)
     return builder.sign(signer, hashes.SHA256()), key
 
 

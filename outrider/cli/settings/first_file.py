@@ -28,9 +28,9 @@ from outrider.base.system.addresses import is_loopback
 from outrider.base.system.site_commands import scontrol
 from outrider.cli.topology.discovered import DiscoveredSite, to_toml
 from outrider.cli.topology.sources import slurm
-from outrider.config.security import write_secret
+from outrider.config.security import replace_secret, write_secret
 from outrider.config.site import read_config
-from outrider.config.targets import check_url
+from outrider.config.targets import check_url, split_login
 from outrider.config.witness import HEARTBEAT_PORT, HTTP_PORT
 from outrider.model.fleet import Fleet
 
@@ -59,7 +59,7 @@ class Answers:
     Attributes:
         fleet: the nodes to watch.
         witnesses: one machine, which then runs three witnesses, or three or five machines.
-        alertmanager: its URL; empty: no pages.
+        alertmanager: its URL, without a login; empty: no pages.
         folder: for state and snapshots; None: the system's folder, and no snapshots.
     """
 
@@ -70,6 +70,7 @@ class Answers:
     alertmanager: str
     mode: str = "observe"
     folder: Path | None = None
+    has_login: bool = False
 
     @property
     def has_tls(self) -> bool:
@@ -141,8 +142,12 @@ def init(
             check_url(alertmanager)
     except ValueError as error:
         raise InputError(str(error), key="--alertmanager") from None
+    alertmanager, login = split_login(alertmanager or "")
     if chosen == "kubernetes":
-        _write(path, chart_values(name or "cluster", alertmanager or "", mode))
+        if login:
+            reason = "has a login: put it in a Secret (`ownSecrets`), and name that as `login_file`"
+            raise InputError(reason, key="--alertmanager")
+        _write(path, chart_values(name or "cluster", alertmanager, mode))
         click.echo(
             f"wrote {path}; install with: helm install outrider deploy/helm/outrider ", nl=False
         )
@@ -166,9 +171,10 @@ def init(
         scheduler=chosen,
         fleet=_with_addresses(_with_gpus(site.to_fleet(), gpus)),
         witnesses=tuple(_hosts(witnesses or socket.gethostname(), "--witnesses")),
-        alertmanager=alertmanager or "",
+        alertmanager=alertmanager,
         mode=mode,
         folder=folder,
+        has_login=bool(login),
     )
     if len(answers.witnesses) not in (1, 3, 5):
         raise InputError("must be 1, 3 or 5 machines", key="--witnesses")
@@ -188,11 +194,13 @@ def init(
     secrets = path.absolute().parent / "secrets"
     for secret in SECRETS:
         write_secret(secrets / secret)
+    if login:  # every user of every node can read the configuration
+        replace_secret(secrets / "alertmanager", login)
     start = f"then start the witnesses ({outrider_command('up', config=path)})"
     if len(answers.witnesses) > 1:
         start = (
             f"witnesses on several machines need etcd: start it on {compress(answers.witnesses)},"
-            " port 2379,\nor change [ledger] endpoints (docs/how-to/witnesses.md);\n"
+            " port 2379,\nas docs/how-to/witnesses.md shows, or change [ledger];\n"
             "then start the witnesses"
         )
     shared = "viewer,metrics" + ",ca.pem,agent.pem" * answers.has_tls
@@ -258,24 +266,26 @@ def configuration(answers: Answers) -> str:
             f"heartbeat_port = {HEARTBEAT_PORT + port}",
             *(_WITNESS_TLS if answers.has_tls else ()),
         ]
+    scheme = "https" if answers.has_tls else "http"
     lines += ["", "[ledger]"]
     if several:
-        endpoints = ", ".join(_text(f"http://{_in_url(host)}:2379") for host in members)
+        endpoints = ", ".join(_text(f"{scheme}://{_in_url(host)}:2379") for host in members)
         lines += [
             'backend = "etcd"  # one that only Outrider uses',
             f"endpoints = [{endpoints}]",
             'key_file = "secrets/ledger-key"  # on witnesses only',
+            *(_WITNESS_TLS if answers.has_tls else ()),
         ]
     else:
         lines += [f"path = {_text(state / 'ledger.db')}"]
     if answers.folder:
         lines += ["", "[snapshots]", f"root = {_text(answers.folder / 'snapshots')}"]
-    scheme = "https" if answers.has_tls else "http"
     console = f"{scheme}://{_in_url(members[0])}:{HTTP_PORT}/console/#/incident/{{incident}}"
     lines += ["", "[alerts]", f"console_url = {_text(console)}  # as a browser reaches it"]
     if answers.alertmanager:
         urls = _text(answers.alertmanager)
         lines += ["", "[[alerts.alertmanagers]]", 'name = "alertmanager"', f"urls = [{urls}]"]
+        lines += ['login_file = "secrets/alertmanager"  # on witnesses only'] * answers.has_login
     lines += [""]
     if answers.scheduler == "slurm":
         lines += [
