@@ -205,6 +205,7 @@ class Flight(Collector):
         data["observed_s"] = made_t
         if local is not None:
             data["attempt"] = local.attempt
+            data |= {"launch": local.launch} if local.launch else {}
         job = local.job if local else self.context.section.train_job or None
         rank = local.rank if local else dump.rank
         return self.signal(now, "flight_record", job=job, rank=rank, data=data)

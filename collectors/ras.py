@@ -267,6 +267,7 @@ class Ras(Collector):
             "peer_rank": ranks.get(about.process),
             "attempt": inquiry.rank.attempt,
             "observed_s": inquiry.requested_t,
+            **({"launch": inquiry.rank.launch} if inquiry.rank.launch else {}),
         }
         text = f"NCCL RAS: process {about.pid} on {about.node}: {about.text}"[:500]
         # A rank with a time-out would be taken for one that waits.

@@ -14,6 +14,7 @@ from alerts.schedulers.base import TimedOrder
 from alerts.schedulers.kube_objects import FENCE, Owner
 from alerts.webhook_schema import Data
 from outrider.base.json_types import JsonObject
+from outrider.model.job_keys import job_id_of
 
 #: Label of a JobSet's pods with its uid.
 _JOBSET_UID: Final = "jobset.sigs.k8s.io/jobset-uid"
@@ -35,7 +36,7 @@ def are_of_another_launch(pods: Sequence[JsonObject], launch: str | None) -> boo
     """Return whether there are pods, and all belong to another submission than this one."""
     if not pods or not launch or any(has_launch(pod, launch) for pod in pods):
         return False
-    if any(map(_hides_launch, pods)):
+    if not job_id_of(launch) or any(map(_hides_launch, pods)):
         return False
     is_jobset = all(_JOBSET_UID in (pod["metadata"].get("labels") or {}) for pod in pods)
     # Without the variable, `outrider run` names the submission after the time of its start.

@@ -8,6 +8,7 @@ or as the trainer: the rank lives as long as the wrapper, whichever of them ends
 A process that starts ranks is none itself, and neither are its other children.
 """
 
+import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -25,7 +26,7 @@ from outrider.base.rank_environment import (
     start_of,
     torchrun_name,
 )
-from outrider.model.job_keys import job_key
+from outrider.model.job_keys import id_for_user, job_key
 from outrider.protocol.pod_jobs import PodJob
 
 #: Programs that only run others, and so never show which job a rank belongs to. One that is missing
@@ -163,7 +164,7 @@ def identify_rank(process: ProcessInfo) -> RankProcess | None:
         attempt=start + restarts_of(environment),
         gpu=local_rank_of(environment),
         launcher=launcher,
-        launch=launch_of(environment),
+        launch=id_for_user(launch_of(environment), process.user, os.getuid()),
         base=start if restarts_differ_by_node(environment) else None,
         user=process.user,
     )

@@ -144,7 +144,13 @@ def launch_of(environment: Mapping[str, str]) -> str:
     A job that is submitted again under its old name counts its attempts from 1 again, and only this
     distinguishes it from the job before. `OUTRIDER_LAUNCH` if it is set, else Slurm's job ID.
     """
-    return environment.get("OUTRIDER_LAUNCH") or environment.get("SLURM_JOB_ID", "")
+    launch = environment.get("OUTRIDER_LAUNCH") or environment.get("SLURM_JOB_ID", "")
+    return "" if is_user_id(launch) else launch
+
+
+def is_user_id(launch: str) -> bool:
+    """Return whether an id is `user-UID`, which agents give to a job without one."""
+    return launch.startswith("user-") and launch.removeprefix("user-").isdecimal()
 
 
 def start_environment(

@@ -1,14 +1,16 @@
 """The key of a job: its scheduler's id, qualified by its name. Standard library only.
 
-The id is Slurm's job id, a Kubernetes uid, or one that `outrider run` makes; messages call it
-`launch`. Ids are only compared for equality. The name is part of the key because one allocation
-can run several trainings, and because some jobs have no id. Tables inside a witness use keys. What
-leaves it, such as a webhook or an order, has the name and the id as two fields.
+The id is Slurm's job id, a Kubernetes uid, one that `outrider run` makes, or else `user-UID`;
+messages call it `launch`. Ids are only compared for equality. The name is part of the key because
+one id can have several trainings, and because root's jobs may have no id. Tables inside a witness
+use keys. What leaves it, such as a webhook or an order, has the name and the id as two fields.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
+
+from outrider.base.rank_environment import is_user_id
 
 _SPARE_OF: Final = "outrider-spare-of="
 
@@ -30,9 +32,20 @@ def id_of(key: str) -> str:
     return key.rpartition("@")[2].replace("%40", "@").replace("%25", "%") if "@" in key else ""
 
 
+def id_for_user(launch: str, uid: int, agent_uid: int) -> str:
+    """Return the id of a process's job. A missing one, or another user's, becomes its user's.
+
+    Root and the agent's own user keep theirs: they restart the jobs of others by name.
+    """
+    return launch if job_id_of(launch) or uid in (0, agent_uid) else f"user-{uid}"
+
+
 def job_id_of(launch: str) -> str:
-    """Return the id that a scheduler lists. The example scripts add `.taskN` within an array."""
-    return launch.partition(".task")[0]
+    """Return the id that a scheduler lists; empty: none does.
+
+    The example scripts add `.taskN` within an array.
+    """
+    return "" if is_user_id(launch) else launch.partition(".task")[0]
 
 
 def spare_comment(launch: str) -> str:

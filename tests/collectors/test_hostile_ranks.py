@@ -32,6 +32,8 @@ from testbed.fake_witness import AgentClient
 HOSTILE = 65534
 HONEST = 65533
 FORGED = "forged"
+#: Both users give this id. With different ones, or none, their jobs have nothing in common.
+SAME_ID = {"launch": "7"}
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as two other users")
 
 
@@ -61,7 +63,7 @@ class Ranks:
     def hello(self, job: str, slot: int = 0, **fields: Any) -> tuple[AgentClient, dict[str, Any]]:
         caller = self.call()
         hello = {"hello": "rank", "job": job, "slot": slot, "rank": slot, "world": 2}
-        return caller, caller.request(hello | {"copy_bytes": 100} | fields)
+        return caller, caller.request(hello | {"copy_bytes": 100} | SAME_ID | fields)
 
 
 def resize_page(ranks: Ranks) -> None:
@@ -111,7 +113,7 @@ def take_over_job_that_waits_for_its_restart(ranks: Ranks) -> None:
         f"import os, socket, sys; os.seteuid({HONEST}); s = socket.socket(socket.AF_UNIX);"
         "s.connect(sys.argv[1]); s.sendall(sys.argv[2].encode()); s.recv(999)"
     )
-    hello = '{"hello": "rank", "job": "failed", "slot": 0, "rank": 0}\n'
+    hello = '{"hello": "rank", "job": "failed", "launch": "7", "slot": 0, "rank": 0}\n'
     subprocess.run([sys.executable, "-S", "-c", script, ranks._socket, hello], check=True)
     assert "another user" in ranks.hello("failed", attempt=2)[1]["error"]
 
@@ -132,7 +134,7 @@ def take_back_a_farewell(ranks: Ranks) -> None:
         "s.connect(sys.argv[1]); s.sendall(sys.argv[2].encode());"
         "print(s.recv(999).decode(), end='', flush=True); sys.stdin.read()"
     )
-    hello = '{"hello": "rank", "job": "later", "slot": 9, "rank": 9}\n'
+    hello = '{"hello": "rank", "job": "later", "launch": "7", "slot": 9, "rank": 9}\n'
     command = [sys.executable, "-S", "-c", script, ranks._socket, hello]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         page = progress_page.open_progress_page(json.loads(child.stdout.readline())["progress"])
@@ -162,7 +164,8 @@ def take_over_job(ranks: Ranks) -> None:
 def report_exit_of_other_job(ranks: Ranks) -> None:
     launcher = ranks.call()
     launcher.request({"hello": "launcher"})
-    answer = launcher.request({"exit": {"job": "honest", "attempt": 1, "rank": 0, "code": 1}})
+    report = {"job": "honest", "attempt": 1, "rank": 0, "code": 1} | SAME_ID
+    answer = launcher.request({"exit": report})
     assert not answer["ok"] and "another user" in answer["error"]
 
 
@@ -170,7 +173,7 @@ def invent_job_names(ranks: Ranks) -> None:
     launcher = ranks.call()
     launcher.request({"hello": "launcher"})
     for number in range(JOB_NAMES_MAX):
-        launcher.send({"job": {"job": f"j{number}", "attempt": 1, "slots": []}})
+        launcher.send({"job": {"job": f"j{number}", "attempt": 1, "slots": [], **SAME_ID}})
     assert (
         "jobs within"
         in launcher.request({"exit": {"job": "more", "attempt": 1, "rank": 0, "code": 1}})["error"]
@@ -214,8 +217,8 @@ def send_generated_lines(ranks: Ranks) -> None:
     clients = [ranks.call(), launcher, rank]
     for _ in range(int(os.environ.get("OUTRIDER_HOSTILE_REQUESTS", "1000"))):
         fields = {name: chance.choice((0, 1, 1, 2, 9)) for name in ("attempt", "rank", "slot")}
-        claims = {"uid": HONEST, "user": 0, "pid": os.getpid(), "fence": 1 << 40, "launch": FORGED}
-        fields |= dict(chance.sample(sorted(claims.items()), 3), job="honest")
+        claims = {"uid": HONEST, "user": 0, "pid": os.getpid(), "fence": 1 << 40}
+        fields |= dict(chance.sample(sorted(claims.items()), 3), job="honest", **SAME_ID)
         event = {"kind": chance.choice(sorted(KINDS)), "value": 2, "text": FORGED, "data": fields}
         line = chance.choice(
             (

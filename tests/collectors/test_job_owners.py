@@ -17,8 +17,9 @@ from testbed.fake_witness import AgentClient
 
 OWNER = 65533
 OTHER = 65534
-DESCRIPTION = {"job": {"job": "j", "attempt": 1, "slots": [["n1", 0]], "launcher": True}}
-EXIT = {"exit": {"job": "j", "attempt": 1, "rank": 0, "code": 1}}
+JOB = {"job": "j", "launch": "7"}
+DESCRIPTION = {"job": {**JOB, "attempt": 1, "slots": [["n1", 0]], "launcher": True}}
+EXIT = {"exit": {**JOB, "attempt": 1, "rank": 0, "code": 1}}
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as two other users")
 
 
@@ -89,8 +90,9 @@ class SharedNode:
         assert client.request({"hello": "launcher", **hello})["ok"]
         return client
 
-    def rank(self, user: int, job: str) -> subprocess.Popen[bytes]:
+    def rank(self, user: int, job: str, launch: str = "7") -> subprocess.Popen[bytes]:
         place = {"RANK": "0", "WORLD_SIZE": "1", "OUTRIDER_AGENT": str(self.socket)}
+        place["OUTRIDER_LAUNCH"] = launch
         return self._resources.enter_context(running(user, OUTRIDER_JOB=job, **place))
 
     def assert_refuses(self, user: int) -> None:
@@ -101,7 +103,7 @@ class SharedNode:
 
         assert "another user" in error_of(EXIT)
         assert "another user" in error_of(DESCRIPTION)
-        hello = {"hello": "rank", "job": "j", "slot": 0, "rank": 0}
+        hello = {"hello": "rank", **JOB, "slot": 0, "rank": 0}
         assert "another user" in self.connect(user).request(hello).get("error", "")
 
 
@@ -131,7 +133,7 @@ def test_a_launchers_description_makes_its_user_the_owner(node: SharedNode, owne
 @as_root
 @pytest.mark.real
 def test_a_spare_keeps_its_job_across_a_restart_of_the_agent(node: SharedNode) -> None:
-    node.launcher(OWNER, job="j")
+    node.launcher(OWNER, **JOB)
     node.agent.kill()
     node.agent.wait()
     node.site.start()
@@ -162,7 +164,7 @@ def test_a_rank_without_launcher_and_sdk_makes_its_user_the_owner(node: SharedNo
 @as_root
 @pytest.mark.real
 def test_a_process_with_the_name_of_a_launchers_job_is_not_reported(node: SharedNode) -> None:
-    node.launcher(OWNER, job="j")
+    node.launcher(OWNER, **JOB)
     ranks = [node.rank(OTHER, job) for job in ("j", "own")]
     node.witness.first("job", job="own")
     node.assert_refuses(OTHER)
@@ -170,3 +172,13 @@ def test_a_process_with_the_name_of_a_launchers_job_is_not_reported(node: Shared
         rank.kill()
     node.witness.first("process_exit", job="own")
     assert [signal for signal in node.witness.signals if signal.job == "j"] == []
+
+
+@pytest.mark.slow
+@as_root
+@pytest.mark.real
+def test_the_exit_of_one_users_job_is_not_that_of_anothers_with_its_name(node: SharedNode) -> None:
+    node.rank(OWNER, "j", launch="")
+    assert node.witness.first("job", job="j").data["launch"] == f"user-{OWNER}"
+    node.launcher(OTHER).send({"exit": EXIT["exit"] | {"launch": ""}})
+    assert node.witness.first("process_exit", job="j").data["launch"] == f"user-{OTHER}"

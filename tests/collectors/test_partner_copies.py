@@ -26,6 +26,7 @@ from collectors.agent.copies.partner_copies import (
     CopyReceiver,
     CopySender,
 )
+from collectors.agent.copies.partner_store import CopyStore
 from outrider.config.witness import Member
 from outrider.protocol import area
 from outrider.protocol.credentials import issue_credential
@@ -124,6 +125,37 @@ class Pair:
             kept = area.CopyArea.open(path)
             found |= {label.step: bytes(kept.view(label)) for label in kept.whole()}
         return found
+
+
+def keep(store, user, body):
+    def fill(target):
+        target[:] = body
+        return digest(body)
+
+    rank = ConnectedRank(job="j", slot=3, rank=3, uid=user, copies_key=f"key{user}")
+    assert store.keep(rank, 1, len(body), fill)
+    return store.path(rank)
+
+
+def test_two_users_jobs_of_one_name_keep_their_copies_at_a_partner(tmp_path):
+    store = CopyStore(settings(tmp_path))
+    bodies = {61001: b"first", 61002: b"other"}
+    for user, body in bodies.items():
+        keep(store, user, body)
+    found = {}
+    for rank, path in PartnerCopies(settings(tmp_path), {}.get).kept("j"):
+        kept = area.CopyArea.open(path)
+        found[rank.uid] = bytes(kept.view(kept.whole()[0]))
+    assert found == bodies
+
+
+def test_a_copy_that_was_kept_without_its_user_is_taken_over(tmp_path):
+    path = keep(CopyStore(settings(tmp_path)), 61001, b"first")
+    files = sorted(path.parent.iterdir())
+    for file in files:
+        file.rename(file.with_stem("j.3"))
+    CopyStore(settings(tmp_path))
+    assert sorted(path.parent.iterdir()) == files
 
 
 def test_the_slots_are_read_again_only_when_their_folder_has_changed(tmp_path, monkeypatch):

@@ -127,6 +127,15 @@ def test_a_job_without_an_id_gets_slurms_and_leaves_its_name_free(node: Node, li
     assert (launches or [signal.data["launch"] for signal in node.signals]) == ["41", "42"]
 
 
+@pytest.mark.parametrize("lines", [as_rank, as_launcher])
+@pytest.mark.parametrize("given", [{}, {"launch": f"user-{OWNER}"}])
+def test_outside_slurm_each_user_has_his_own_job_of_a_name(node: Node, lines, given) -> None:
+    assert node.send(OTHER, "", *lines(**given)) and node.send(OWNER, "", *lines())
+    launches = [slot.rank.launch for slot in node.table]
+    reported = launches or [signal.data["launch"] for signal in node.signals]
+    assert reported == [f"user-{OTHER}", f"user-{OWNER}"]
+
+
 def test_a_connection_whose_process_has_ended_is_refused(node: Node, tmp_path: Path) -> None:
     script = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"
     subprocess.run([sys.executable, "-S", "-c", script, tmp_path / "s"], check=True)

@@ -38,9 +38,18 @@ def test_a_process_that_another_user_starts_under_a_jobs_name_is_no_rank() -> No
     assert of_first_user([*forged, *own, *other]) == [*own, *other]
 
 
-def test_an_old_process_that_takes_a_running_jobs_name_is_no_rank() -> None:
+@pytest.mark.parametrize("given", [{}, {"OUTRIDER_LAUNCH": "user-61001"}])
+def test_plain_jobs_of_two_users_share_a_name(given: dict[str, str]) -> None:
+    environment = {"OUTRIDER_JOB": "train", "RANK": "0"}
+    first = ProcessInfo(10, 1, 5, "python", environment | given, user=61002)
+    second = ProcessInfo(20, 1, 9, "python", environment, user=61001)
+    keys = [rank.job_key for rank in select_ranks([first, second])]
+    assert keys == ["train@user-61002", "train@user-61001"]
+
+
+def test_an_old_process_that_takes_a_running_jobs_key_is_no_rank() -> None:
     """A process keeps its start time when it runs another program."""
-    environment = {"OUTRIDER_JOB": "j", "RANK": "0"}
+    environment = {"OUTRIDER_JOB": "j", "OUTRIDER_LAUNCH": "7", "RANK": "0"}
     own = ProcessInfo(20, 1, 500, "python", environment, user=1000)
     forged = ProcessInfo(10, 1, 5, "python", environment, user=1001)
     assert [process.pid for process in select_ranks([forged, own], known={20})] == [20]

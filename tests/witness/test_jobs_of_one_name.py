@@ -5,12 +5,15 @@ import os
 
 import pytest
 
+from alerts.schedulers.kube_identity import are_of_another_launch
 from collectors.agent.jobs.job_owners import JobOwners
+from detectors.core.leader.scheduler_view import aliases_of
 from detectors.ledger.views import JobStatus, SiteStatus
 from detectors.witness.api.operators import Refusal, find_job
 from detectors.witness.api.teams import JobScope
 from detectors.witness.intake.job_entries import JobEntries
 from detectors.witness.status.recent_state import RecentState
+from outrider.base.rank_environment import launch_of
 from outrider.base.system.clock import SystemClock
 from outrider.model.fleet import Fleet
 from outrider.signals import Signal
@@ -48,6 +51,13 @@ def test_a_restarted_witness_lists_the_job_that_runs_by_its_name():
         "llm@7": "7",
         "llm": "8",
     }
+
+
+def test_no_scheduler_takes_a_users_id_for_one_of_its_own():
+    pod = {"metadata": {"labels": {"jobset.sigs.k8s.io/jobset-uid": "x"}}, "spec": {}}
+    assert are_of_another_launch([pod], "run-7") and not are_of_another_launch([pod], "user-7")
+    assert aliases_of("user-7", "team", "llm") == {"team/llm"}
+    assert not launch_of({"OUTRIDER_LAUNCH": "user-7"}), "a restart would claim its folder by it"
 
 
 def test_each_id_has_its_own_owner_on_a_node(tmp_path):

@@ -171,9 +171,15 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
         return job_key(self.job, self.launch)
 
     @property
+    def job_at_partner(self) -> str:
+        """Its job's name and user. A later submission takes over the areas at a partner."""
+        return job_key(self.job, self.uid)
+
+    @property
     def claim(self) -> tuple[str, int]:
         """Its job, and its share of the memory for the copies of partner nodes, in bytes."""
-        return self.job, self.copy_bytes and self.partner_nodes * area.area_bytes(self.copy_bytes)
+        size_bytes = self.copy_bytes and self.partner_nodes * area.area_bytes(self.copy_bytes)
+        return self.job_at_partner, size_bytes
 
     def is_of(self, job: str | None, launch: str | None) -> bool:
         """Return whether an order for a job's name and id means this rank; None: any."""
@@ -194,7 +200,7 @@ def of_newest_start(ranks: Collection[ConnectedRank]) -> set[ConnectedRank]:
 def described_ranks(folder: Path, job: str | None = None) -> dict[ConnectedRank, Path]:
     """Return the ranks, of one job or all, that a folder describes, each with its copy area."""
     found = {}
-    pattern = "*.json" if job is None else f"{quote(job, safe='')}.*.json"
+    pattern = "*.json" if job is None else f"{quote(job, safe='')}*.json"
     for path in sorted(folder.glob(pattern)):
         with contextlib.suppress(OSError, *UNREADABLE):  # it was removed meanwhile
             rank = msgspec.json.decode(path.read_bytes(), type=ConnectedRank)
@@ -726,7 +732,7 @@ class NodeSlots:
         ranks = [slot.rank for slot in self if slot.rank.copy_bytes]
         admitted = [r for r in ranks if (r.job_key, r.attempt) == (rank.job_key, rank.attempt)]
         coming = [rank] * max(1, rank.node_ranks - len(admitted))
-        others = [other for other in ranks if other.job != rank.job]
+        others = [other for other in ranks if other.job_at_partner != rank.job_at_partner]
         areas = list(self._partner_folder.glob("*.copy")) if self._partner_folder else []
         kept = use_of(areas)
         pending = sum(slot.pending_bytes for slot in self)

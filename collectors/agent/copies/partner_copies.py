@@ -90,6 +90,7 @@ class CopyReceiver:
         self._credential = settings.credential
         self._store = CopyStore(settings)
         self._slots = Path(settings.slots)
+        self._folder = Path(settings.folder)
         family = socket.AF_INET6 if ":" in settings.address else socket.AF_INET
         self._server = socket.create_server((settings.address, settings.port), family=family)
         self.port: int = self._server.getsockname()[1]
@@ -146,8 +147,11 @@ class CopyReceiver:
 
     def _areas_of(self, job: str, slot: int) -> Iterator[tuple[Path, bytes, int]]:
         """Yield the copy areas of a slot, each with its key and user. Those for partners first."""
-        kept = self._store.path(job, slot).with_suffix(".json")
-        for description in (kept, *self._slots.glob(f"{quote(job, safe='')}*.{slot}.*.json")):
+        name = f"{quote(job, safe='')}*.{slot}"
+        for description in (
+            *self._folder.glob(f"{name}.json"),
+            *self._slots.glob(f"{name}.*.json"),
+        ):
             try:
                 rank = msgspec.json.decode(description.read_bytes(), type=ConnectedRank)
             except FileNotFoundError:

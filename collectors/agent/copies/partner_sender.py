@@ -273,7 +273,7 @@ class CopySender:
             is_held = bool(area.read_send_every(descriptor))
             if is_held:
                 self._asked_to_hold.set()
-                descriptor = files.enter_context(_opened(self._store.path(rank.job, rank.slot)))
+                descriptor = files.enter_context(_opened(self._store.path(rank)))
             label = next(iter(area.read_labels(descriptor)), None)
             if not label or not _is_to_send(label, rank) or label.step <= self._sent.get(route, -1):
                 return False

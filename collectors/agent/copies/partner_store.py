@@ -59,10 +59,15 @@ class CopyStore:
         self._budget_bytes = settings.budget_bytes
         #: Stay mapped: to map a gigabyte again for each copy takes as long as to receive it.
         self._areas: dict[Path, tuple[int, area.CopyArea]] = {}
+        for rank, path in described_ranks(self._folder).items():  # 0.5.0 left out the user
+            with contextlib.suppress(OSError):
+                for end in (".copy", ".json"):
+                    path.with_suffix(end).replace(self.path(rank).with_suffix(end))
 
-    def path(self, job: str, slot: int) -> Path:
-        """Return where the copy area of a slot is."""
-        return self._folder / f"{quote(job, safe='')}.{slot}.copy"
+    def path(self, rank: ConnectedRank, slot: int | None = None) -> Path:
+        """Return where the copy area of a rank is, or that of another slot of its job."""
+        job = quote(rank.job_at_partner, safe="")
+        return self._folder / f"{job}.{rank.slot if slot is None else slot}.copy"
 
     def keep(
         self,
@@ -101,7 +106,7 @@ class CopyStore:
 
     def has_room(self, ranks: list[ConnectedRank]) -> bool:
         """Return whether copies of these ranks fit."""
-        new = (rank for rank in ranks if not self.path(rank.job, rank.slot).exists())
+        new = (rank for rank in ranks if not self.path(rank).exists())
         needed = sum(area.area_bytes(_room(rank.copy_bytes)) for rank in new)
         free = os.statvfs(self._folder)
         is_beyond_limit = 0 < self._bytes_max < kept_bytes(self._folder) + needed
@@ -127,7 +132,7 @@ class CopyStore:
 
     def _area_for(self, rank: ConnectedRank, length: int, sender: str) -> area.CopyArea:
         """Open the rank's area, or create it; memory is reserved, so that no write can fail."""
-        path = self.path(rank.job, rank.slot)
+        path = self.path(rank)
         about = path.with_suffix(".json")
         described = msgspec.json.encode(msgspec.to_builtins(rank) | {"sender": sender})
         with contextlib.suppress(OSError, ValueError):
@@ -145,7 +150,7 @@ class CopyStore:
         return self._open(path)
 
     def _why_no_room(self, rank: ConnectedRank, room: int, sender: str) -> str:
-        path = self.path(rank.job, rank.slot)
+        path = self.path(rank)
         size = area.area_bytes(room)
         free = os.statvfs(self._folder)
         total = kept_bytes(self._folder, without=path) + size
@@ -154,7 +159,7 @@ class CopyStore:
         # The copies of a node's ranks are of use only together. Launchers number them in a row.
         count = min(max(1, rank.node_ranks), SLOTS_MAX)
         first = rank.slot - rank.slot % count
-        others = {self.path(rank.job, slot) for slot in range(first, first + count)} - {path}
+        others = {self.path(rank, slot) for slot in range(first, first + count)} - {path}
         missing = 1 + sum(not other.exists() for other in others)
         if why := self._why_over_budget(missing * size - use_of([path]).size_bytes, rank):
             return why
@@ -165,12 +170,12 @@ class CopyStore:
 
     def _why_over_budget(self, more_bytes: int, rank: ConnectedRank | None = None) -> str:
         """Judge memory that is taken from the claim of a rank's job, and from no other claim."""
-        job = rank.job if rank else ""
+        job = rank.job_at_partner if rank else ""
         user = user_share(rank, self._slots, self._folder, more_bytes) if rank else None
         own = (*self._slots.glob("*.copy"), *self._slots.glob("*.previous"))
         kept = list(self._folder.glob("*.copy"))
         use = use_of({*own, *kept})
-        claims = (other.claim for other in described_ranks(self._slots) if other.job != job)
+        claims = (held.claim for held in described_ranks(self._slots) if held.job_at_partner != job)
         more_bytes += unused_claims(claims, kept)
         return why_over_budget(more_bytes, use, free_bytes(), self._budget_bytes, user)
 

@@ -24,7 +24,7 @@ from collectors.runtime.slurm_jobs import slurm_job_of
 from outrider.base.errors import InputError
 from outrider.base.system.nesting import check_depth, load_json
 from outrider.base.token_bucket import TokenBucket
-from outrider.model.job_keys import job_key, may_be_same
+from outrider.model.job_keys import id_for_user, job_key, may_be_same
 from outrider.model.timeout_order import SiteTimeouts
 from outrider.protocol.local_socket import launcher as launcher_messages
 from outrider.protocol.local_socket import rank as rank_messages
@@ -101,7 +101,7 @@ class ConnectionHandler(Protocol):
 
     def claim_job(self, job: str, uid: int, pid: int, slurm_job: str) -> bool: ...
 
-    def former_rank(self, job: str) -> int | None: ...
+    def former_rank(self, job: str, uid: int) -> int | None: ...
 
     def on_rank_hello(self, rank: ConnectedRank, connection: Connection) -> None: ...
 
@@ -351,7 +351,7 @@ class Connection:
             # Claim the job now, also on a spare. If another user has it, later lines are refused.
             with contextlib.suppress(ValueError):
                 self._checked(hello)
-            answer.former_rank = server.handler.former_rank(hello.job)
+            answer.former_rank = server.handler.former_rank(hello.job, self.uid)
         if hello.job and server.timeouts is not None:
             answer.timeouts = server.timeouts(hello.job, self.uid, hello.owner)
             answer.acts = answer.timeouts.acts
@@ -393,9 +393,9 @@ class Connection:
         return True
 
     def _checked[Message: _AboutJob](self, message: Message) -> Message:
-        """Return a message with an id, if Slurm has one. Raises ValueError if it is refused."""
-        if self._slurm_job and not message.launch:
-            message = msgspec.structs.replace(message, launch=self._slurm_job)
+        """Return a message with its job's id. Raises ValueError if it is refused."""
+        if launch := id_for_user(message.launch or self._slurm_job, self.uid, os.getuid()):
+            message = msgspec.structs.replace(message, launch=launch)
         job = message.job
         if len(job) > NAME_CHARS_MAX:
             raise ValueError(f"a job's name has at most {NAME_CHARS_MAX} characters")

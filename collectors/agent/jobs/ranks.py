@@ -526,10 +526,10 @@ class RankManager:
         users.update(self._owners.users(job))
         return not users or uid in users or self._owners.is_within_rank(job, pid)
 
-    def former_rank(self, job: str) -> int | None:
+    def former_rank(self, job: str, uid: int) -> int | None:
         """Return the first rank of a job's last start here, while its copies are kept."""
         ranks = of_newest_start([slot.rank for slot in self.table if slot.rank.job == job])
-        return min((rank.slot for rank in ranks), default=None)
+        return min((rank.slot for rank in ranks if uid in (0, rank.uid)), default=None)
 
     def claim_job(
         self, job: str, uid: int, pid: int, slurm_job: str = "", *, is_rank: bool = False

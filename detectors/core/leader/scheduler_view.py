@@ -263,7 +263,7 @@ class SchedulerViews:
         """Return whether a scheduler has yet to say what has become of a job."""
         job = self.job(state)
         is_open = job is None or bool(job.problem) or job.state == "ending"
-        return self.has_scheduler and bool(state.launch) and is_open
+        return self.has_scheduler and bool(job_id_of(state.launch)) and is_open
 
     def is_still_awaited(self, state: JobState, seconds: float) -> bool:
         """Return whether that word is worth waiting for, so long after the job's exits."""
@@ -273,7 +273,7 @@ class SchedulerViews:
     def may_be_reported(self, state: JobState, seconds: float) -> bool:
         """Return whether a webhook receiver may yet report a job's end, so long after its exits."""
         job = self.job(state)
-        is_open = job.state in ("running", "gone") if job else bool(state.launch)
+        is_open = job.state in ("running", "gone") if job else bool(job_id_of(state.launch))
         return is_open and seconds < LISTED_SECONDS
 
     def job(self, state: JobState) -> ScheduledJob | None:
