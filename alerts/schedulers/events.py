@@ -97,4 +97,7 @@ def _owner_text(action: str, data: Data) -> str:
     subject = data.subject
     part = subject.nic or (f"GPU {subject.gpu}" if subject.gpu is not None else "")
     place = " of ".join(filter(None, (part, subject.node))) or "a node"
-    return done and f"{place} has failed ({data.fault}); not your fault; {done}"
+    blame = (
+        "not your fault" if action == "restart" else "if this job fails now, it is not your fault"
+    )
+    return done and f"{place} has failed ({data.fault}); {blame}; {done}"

@@ -48,6 +48,13 @@ def mend(cluster, seconds=40):
     cluster.run(seconds)
 
 
+def wait_in_collective(cluster, node):
+    send(cluster, "rank_gpus", "7", node=node, uuids=[[0, "GPU-n1-0"]], others=["GPU-peer"])
+    for _ in range(8):
+        cluster.signal("gpu_state", node=node, gpu=1, uuid="GPU-peer", data={"util": 100})
+        cluster.run(5)
+
+
 def set_port(cluster, state, **data):
     cluster.signal("link", node="n1", nic="mlx5_0", port=1, data={"state": state, **data})
 
@@ -132,7 +139,7 @@ def test_a_port_that_stops_one_plain_job_does_not_end_its_neighbour(cluster):
     set_port(cluster, "down")
     cluster.run(5)
     send(cluster, "process_exit", "7", 1, rank=0)
-    cluster.run(40)
+    wait_in_collective(cluster, "n2")
     restarts = [action.job_key for action in cluster.actions() if action.action == "restart"]
     assert (restarts, orders(cluster)) == (["a@7"], ["drain", "restart"])
 
@@ -182,7 +189,7 @@ def test_a_plain_job_is_not_ended_for_a_contained_error(cluster, xid, is_restart
     send(cluster, "rank_gpus", "7", uuids=[[0, "GPU-n1-0"]])
     report(cluster, "running")
     cluster.signal("xid", node="n1", gpu=0, uuid="GPU-n1-0", value=xid)
-    cluster.run(40)
+    wait_in_collective(cluster, "n1")
     assert ("restart" in orders(cluster)) == is_restarted
 
 

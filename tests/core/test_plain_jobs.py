@@ -40,17 +40,25 @@ def send(cluster, kind, job, value=None, rank=None, **data):
 def start(cluster, job, *gpus):
     send(cluster, "job", job, 1, slots=[["n1", 0]], synchronous=False, owner={"user": "ada"})
     if uuids := [f"GPU-n1-{gpu}" for gpu in gpus]:
-        send(cluster, "rank_gpus", job, uuids=[[0, uuids[0]]], others=uuids[1:])
+        send(cluster, "rank_gpus", job, uuids=[[0, uuids[0]]], others=[*uuids[1:], "GPU-n1-4"])
 
 
 def start_two_ranks(cluster):
     slots = [["n1", 0], ["n2", 0]]
     send(cluster, "job", "a", 1, slots=slots, synchronous=False, owner={"user": "ada"})
+    send(cluster, "rank_gpus", "a", others=["GPU-n1-4"])
 
 
 def lose_gpu(cluster, gpu, seconds=STUCK_SECONDS + 3):
     cluster.signal("xid", node="n1", gpu=gpu, value=79, text=f"GPU {gpu} has fallen off the bus")
-    cluster.run(seconds)
+    wait_in_collective(cluster, seconds)
+
+
+def wait_in_collective(cluster, seconds):
+    """Let time pass in which a GPU that all jobs have besides their own spins."""
+    for _ in range(round(seconds)):
+        cluster.signal("gpu_state", node="n1", gpu=4, uuid="GPU-n1-4", data={"util": 100})
+        cluster.run(1)
 
 
 def select(cluster):
@@ -115,16 +123,16 @@ IDLE, SPINS, WORKS = (0, 70), (100, 120), (100, 600)
 
 @pytest.mark.parametrize(
     ("before", "other", "ended"),
-    [(WORKS, SPINS, ["a"]), (WORKS, IDLE, ["a"]), (WORKS, WORKS, []), (IDLE, IDLE, [])],
-    ids=["a peer waits", "nothing works", "another trial goes on", "it writes its results"],
+    [(WORKS, SPINS, ["a"]), (WORKS, IDLE, []), (WORKS, WORKS, []), (IDLE, SPINS, [])],
+    ids=["a peer waits", "it copies or saves", "another trial goes on", "it writes its results"],
 )
 def test_a_plain_job_is_ended_only_if_it_is_stuck(cluster, before, other, ended):
     start(cluster, "a", 2, 1)
     read_gpus(cluster, 10, gpu1=before, gpu2=before)
-    lose_gpu(cluster, 2, seconds=1)
-    read_gpus(cluster, 25, gpu1=other)
+    lose_gpu(cluster, 2, seconds=0)
+    read_gpus(cluster, 25, gpu1=other, gpu2=SPINS)
     assert orders(cluster) == {"drain n1"}
-    read_gpus(cluster, 900, gpu1=other)
+    read_gpus(cluster, 900, gpu1=other, gpu2=SPINS)
     assert restarted(cluster) == ended
 
 
@@ -154,7 +162,7 @@ def test_a_job_with_unknown_gpus_that_fails_is_restarted_if_it_was_given_the_bro
     send(cluster, "process_exit", "a", 1, rank=0)
     cluster.run(5)
     report(cluster, "running", gpus=given)
-    cluster.run(STUCK_SECONDS)
+    wait_in_collective(cluster, STUCK_SECONDS)
     assert restarted(cluster) == ended
     assert state_of(cluster) == ("recovering" if ended else "failed")
 
@@ -168,7 +176,7 @@ def test_the_restart_of_a_neighbour_that_fails_is_offered_for_approval(cluster):
     (incident,) = cluster.council.open
     send(cluster, "process_exit", "a", 1, rank=0)
     report(cluster, "running", gpus={"n1": (2,)})
-    cluster.run(STUCK_SECONDS + 5)
+    wait_in_collective(cluster, STUCK_SECONDS + 5)
     assert f"approve {incident[:8]}" in cluster.council.state.jobs["a@7"].condition.advice
     cluster.command("approve", incident)
     assert restarted(cluster) == ["a"]
@@ -387,7 +395,7 @@ def test_a_neighbour_with_unknown_gpus_is_spared_when_it_is_alone(cluster, gpu):
 
 def test_a_restarted_job_that_loses_one_rank_is_not_back_and_its_owner_is_told(cluster):
     send(cluster, "job", "a", 1, slots=[["n1", 0], ["n2", 0]], synchronous=False)
-    send(cluster, "rank_gpus", "a", uuids=[[0, "GPU-n1-0"]])
+    send(cluster, "rank_gpus", "a", uuids=[[0, "GPU-n1-0"]], others=["GPU-n1-4"])
     lose_gpu(cluster, 0)
     (cause,) = cluster.council.open
     restart_elsewhere(cluster, "n3", "n2")
@@ -485,7 +493,7 @@ def test_a_dead_job_is_not_moved_to_a_spare_that_is_one_of_its_own_nodes(cluster
     (spare,) = cluster.fleet.spares
     slots = [["n1", 0], [spare, 0]]
     send(cluster, "job", "a", 1, slots=slots, synchronous=False, owner={"user": "ada"})
-    send(cluster, "rank_gpus", "a", uuids=[[0, "GPU-n1-0"]])
+    send(cluster, "rank_gpus", "a", uuids=[[0, "GPU-n1-0"]], others=["GPU-n1-4"])
     for rank, code in enumerate((1, -15)):
         send(cluster, "process_exit", "a", code, rank=rank)
     cluster.run(3)
@@ -642,10 +650,10 @@ def test_a_failed_job_that_is_forgotten_before_its_restart_stays_failed(cluster,
     assert [shown.advice for shown in down] == [SUBMIT_AGAIN] * (state == "failed")
 
 
-@pytest.mark.parametrize("nodes", [["n1"], ["n1", "n2"]])
+@pytest.mark.parametrize("nodes", [["n1"], ["n1", "n2"], ["n1", "n2"] * 32], ids=len)
 def test_a_job_that_slurm_is_slow_to_end_waits_and_wakes_a_person_if_it_is_large(cluster, nodes):
     send(cluster, "job", "a", 1, slots=[[node, 0] for node in nodes], synchronous=False)
-    send(cluster, "rank_gpus", "a", uuids=[[0, "GPU-n1-2"]])
+    send(cluster, "rank_gpus", "a", uuids=[[0, "GPU-n1-2"]], others=["GPU-n1-4"])
     cluster.run(2)
     lose_gpu(cluster, 2)
     report(cluster, "ending")
@@ -654,7 +662,7 @@ def test_a_job_that_slurm_is_slow_to_end_waits_and_wakes_a_person_if_it_is_large
     cluster.run(65)
     condition = cluster.council.state.jobs["a@7"].condition
     assert (condition.state, condition.reason_code) == ("waiting", "ending")
-    assert condition.needs_person == (len(nodes) > 1)
+    assert condition.needs_person == (len(nodes) == 64)
 
 
 def test_a_release_ends_the_incident_of_a_job_that_only_its_owner_can_start_again(cluster):

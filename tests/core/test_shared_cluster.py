@@ -303,10 +303,12 @@ def test_what_happens_to_its_node_later_does_not_concern_a_failed_program(event)
 def restarted_without_steps(**again):
     cluster = site()
     start(cluster, "9", "n1", source="processes")
-    data = {"launch": "9", "uuids": [[0, "GPU-n1-0"]]}
+    data = {"launch": "9", "uuids": [[0, "GPU-n1-0"]], "others": ["GPU-n1-1"]}
     cluster.signal("rank_gpus", job="train", node="n1", source="nvml", data=data)
     cluster.signal("xid", node="n1", gpu=0, value=79)
-    cluster.run(35)
+    for _ in range(7):
+        cluster.signal("gpu_state", node="n1", gpu=1, data={"util": 100})
+        cluster.run(5)
     [order] = [action for action in cluster.actions() if action.action == "restart"]
     cluster.council.observe(
         ActionResult(decision_id=order.decision_id, outcome="done"), cluster.now

@@ -1,25 +1,30 @@
 """Find the plain jobs that a broken part has left stuck.
 
 Most processes end by themselves on a broken part, and their script then copies its results or
-begins the next trial. Only a job that neither ends nor works gains by a restart.
+begins the next trial. One that lives on may be a notebook, or may save. So a job is stuck only if
+its other GPUs wait in a collective.
 """
 
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from detectors.core.cluster.gpu_index import Gpu
 from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Rule, RuleContext
 from detectors.core.rules.jobs.idle_gpus import LoadReader
 from outrider.catalogue.faults import FAULTS, MACHINE_CULPRITS
 from outrider.incidents import Verdict, Vote
+from outrider.signals import Subject
 
 #: How long a job has to end by itself, after the fault and after its first failed rank, seconds.
 STUCK_SECONDS: Final = 30.0
 
 
 class _Fault(NamedTuple):
-    """A fault on a job's nodes. `was_idle`: so were its GPUs then; `is_hit`: it used the part."""
+    """A fault on a job's nodes. `was_idle`: so was one of its GPUs; `is_hit`: it used the part."""
 
     t: float
+    part: Subject
     was_idle: bool
     is_hit: bool = False
 
@@ -43,7 +48,8 @@ class StuckJobs(Rule):
             elif vote.response == "restart" and state.is_plain:
                 faults = self._faults.setdefault(state.key, {})
                 if vote.key not in faults:
-                    faults[vote.key] = _Fault(vote.t, self._loads_of(state, vote.t) == {"idle"})
+                    loads = {load for _, load in self._loads_of(state, vote.t)}
+                    faults[vote.key] = _Fault(vote.t, vote.subject, "idle" in loads)
                 known = faults[vote.key]
                 is_spared = known.was_idle or state.key in (vote.details.bystanders or ())
                 if not (known.is_hit or is_spared):
@@ -64,15 +70,20 @@ class StuckJobs(Rule):
         if not times:
             return None
         since = max(min(times), state.failed_t or 0.0)
-        if now < since + STUCK_SECONDS or "working" in self._loads_of(state, now, since):
+        if now < since + STUCK_SECONDS:
             return None
-        return since
+        broken = {(fault.part.node, fault.part.gpu) for fault in faults.values()}
+        loads = list(self._loads_of(state, now, since))
+        waits = any(
+            load == "spinning" and (gpu.node, gpu.index) not in broken for gpu, load in loads
+        )
+        return since if waits and all(load != "working" for _, load in loads) else None
 
-    def _loads_of(self, state: JobState, now: float, since: float = 0.0) -> set[str]:
-        """Return what a job's GPUs did in their last readings, if those were made after `since`."""
-        found = set()
+    def _loads_of(
+        self, state: JobState, now: float, since: float = 0.0
+    ) -> Iterator[tuple[Gpu, str]]:
+        """Yield what a job's GPUs did in their last readings, if those were made after `since`."""
         for node in state.node_ranks:
             known = self.cluster.gpus_of(state, node)
             own = {*known.of_rank.values(), *known.others}
-            found |= {load for gpu, load in self._loads(node, now, since) if gpu.uuid in own}
-        return found
+            yield from (found for found in self._loads(node, now, since) if found[0].uuid in own)

@@ -35,7 +35,8 @@ from outrider.incidents import Incident, JobStop, Lifecycle, State
 from outrider.model.node_conditions import Removal
 from outrider.model.refusals import OBSERVED, ActionRefusal
 
-#: A job on several nodes is large with so many GPUs, or with this share of the fleet's nodes.
+#: A job on several nodes is large with so many GPUs, or, unless it is plain, with this share of
+#: the fleet's nodes.
 LARGE_GPUS: Final = 64
 LARGE_SHARE: Final = 0.1
 
@@ -137,7 +138,10 @@ class FactFinder:
             is_small=len(state.node_ranks) == 1
             or (
                 state.size < LARGE_GPUS
-                and len(state.node_ranks) < LARGE_SHARE * len(self._store.cluster.nodes)
+                and (
+                    not record.is_attached
+                    or len(state.node_ranks) < LARGE_SHARE * len(self._store.cluster.nodes)
+                )
             ),
             has_launchers=state.job.launcher,
             has_pods=bool(state.owner.namespace),

@@ -169,9 +169,13 @@ class NodeController:
         active = {job.key for job in cluster.jobs_on(node)}
         for key in cluster.node_jobs.get(node, ()):
             state = cluster.jobs[key]
-            is_spared = is_bystander(incident, key) or self._store.may_go_on(state, incident)
+            may_go_on = self._store.may_go_on(state, incident)
+            is_spared = may_go_on or is_bystander(incident, key)
             if is_spared and (key in active or _goes_on(records.get(key))):
                 return True
+            scheduled = self.table.schedulers.job(state)
+            if may_go_on and key in incident.jobs and not (scheduled and scheduled.has_ended):
+                return True  # its script may try again
         is_down = FAULTS[incident.fault].loses_host and node not in silent_nodes(incident)
         if is_down or node in self._ordered.quarantined:
             return False
