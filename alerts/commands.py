@@ -404,10 +404,7 @@ def print_report(report: HeldBackReport) -> None:
         table.add_row(*(Text(plain(cell)) for cell in cells))
     console.print(table if report.would_have else "No action was held back.")
     for found in report.continued:
-        cost = "all steps since its checkpoint" if found.cost_s is None else f"{found.cost_s:.0f} s"
-        acting = (
-            "not have restarted it" if found.cost_s == 0 else f"have restarted it, and cost {cost}"
-        )
+        acting = "not have restarted it" if found.cost_s == 0 else "have restarted it"
         paused = f"{plain(found.job)} continued by itself after {found.paused_s:.0f} s"
         console.print(Text(f"False alarm: {paused}. Mode act would {acting}."))
     counts = report.counts

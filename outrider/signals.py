@@ -806,8 +806,6 @@ class StackLocation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     Attributes:
         activity: a `stack_activity.Activity`, `backward`, or `silent` if they gave no stack.
         frames: the innermost one, and those of the user's own code that led to it.
-        in_library: they are in a library other than torch, or join a thread. Either may wait for
-            work that is done elsewhere.
     """
 
     ranks: tuple[int, ...]
@@ -815,7 +813,41 @@ class StackLocation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     frames: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=200)], ...], msgspec.Meta(max_length=8)
     ] = ()
-    in_library: bool = False
+
+
+_CallName = Annotated[str, msgspec.Meta(max_length=100)]
+
+
+class PendingCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An unfinished operation of `size` ranks. `number` is 0 for a send or a receive."""
+
+    group: _CallName
+    number: int
+    size: int
+    op: _CallName
+
+
+class RankWaits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """What a rank reads from PyTorch about its own stall.
+
+    Attributes:
+        is_marked, is_between: it is in another phase than training; it is in no step.
+        calls: a number that grows whenever a collective begins or ends; None: unknown.
+        is_pending: an operation is unfinished. The rest is known if `calls` has not changed.
+        still_s: since one began or ended; `timeout_s`: the least of the unfinished ones.
+        joined: group -> number of its newest collective; `pending`: the oldest of each group.
+    """
+
+    rank: int = 0
+    compiles: bool = False
+    is_marked: bool = False
+    is_between: bool = False
+    calls: int | None = None
+    is_pending: bool = False
+    still_s: Number = 0.0
+    timeout_s: Number = 0.0
+    joined: Annotated[dict[_CallName, int], msgspec.Meta(max_length=16)] = {}
+    pending: Annotated[tuple[PendingCall, ...], msgspec.Meta(max_length=16)] = ()
 
 
 class DevicesAt(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -839,14 +871,15 @@ class StacksPayload(Payload):
 
     Attributes:
         uses: a `ProcessUse` -> the ranks that have shown it in the `uses_s` before the stacks.
-        risk_steps: finished steps that the end of these ranks would cost; None: unknown.
+        hang_s: the limit that the job's owner has set; 0: off.
     """
 
+    waits: tuple[RankWaits, ...] = ()
+    hang_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
     places: tuple[StackLocation, ...] = ()
     devices: tuple[DevicesAt, ...] = ()
     uses: dict[str, tuple[int, ...]] = {}
     uses_s: Number = 0.0
-    risk_steps: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] | None = None
 
 
 class RankGpusPayload(Payload):

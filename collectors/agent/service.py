@@ -410,10 +410,7 @@ class Agent:
             )
             # By process: the slot of a rank that has attached comes last, and counts.
             ranks = {rank.pid: rank for rank in (*starting, *(slot.rank for slot in slots))}
-            sides = filter(None, (slot.read_cells()[1] for slot in slots))
-            risks = [side.rank_risk_steps for side in sides if side.rank_risk_steps is not None]
-            risk = max(risks, default=None) if len(risks) == len(ranks) else None
-            self.stacks.sample(ranks.values(), connections, risk)
+            self.stacks.sample(ranks.values(), connections)
             count = len(slots)
         else:
             count = self.ranks.execute(order)

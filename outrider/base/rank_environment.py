@@ -11,6 +11,10 @@ Kubernetes' Indexed Jobs (JOB_COMPLETION_INDEX), the documentation of JobSet and
 
 from collections.abc import Mapping, Sequence
 
+from outrider.base.errors import InputError
+
+#: The seconds that a job's owner allows a stall, or `off`.
+HANG_TIMEOUT = "OUTRIDER_HANG_TIMEOUT"
 #: Default folder of the agents' sockets.
 RUN_DIR = "/run/outrider"
 #: A file beside an agent's socket, which stays when the agent is stopped.
@@ -235,3 +239,17 @@ def _in_batch_script(environment: Mapping[str, str]) -> bool:
 def _in_pod(environment: Mapping[str, str]) -> bool:
     in_kubernetes = bool(environment.get("KUBERNETES_SERVICE_HOST"))
     return in_kubernetes and "JOB_COMPLETION_INDEX" in environment
+
+
+def hang_timeout(environment: Mapping[str, str]) -> int | None:
+    """Return the seconds that a job's owner allows a stall; 0: off; None: no limit is set.
+
+    Raises:
+        InputError: the value is neither of those.
+    """
+    text = environment.get(HANG_TIMEOUT, "").strip().lower()
+    if text in ("", "off"):
+        return 0 if text else None
+    if not (text.isdecimal() and 30 <= int(text[:9]) <= 100_000):
+        raise InputError(f"must be off, or 30 to 100000 seconds (is {text!r})", key=HANG_TIMEOUT)
+    return int(text)

@@ -121,15 +121,14 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     heartbeats_before_judging: int = 3
 
     # --- Hanging jobs ---
-    #: Seconds without progress after which a job in the phase `init` counts as hung and is
-    #: restarted. A job's own limits (`limits`) take precedence over this and the following five
-    #: keys.
+    #: Seconds without progress after which a job in the phase `init` counts as hung. This and
+    #: the following five keys restart a job only if they are set, also to their defaults
+    #: (`hangs.md`). A job's own limits (`limits`, `--hang-timeout`) take precedence.
     init_seconds: float = 1800.0
     #: The same for the phase `compile`. If it is longer than their own limit, it also applies to
     #: the first five steps of each attempt, and to the start of a job that reports no phases.
     compile_seconds: float = 3600.0
-    #: The same for the phase `train`. Unless it is set, it is shorter if a rank is stopped, and
-    #: longer while the ranks work (`hangs.md`). A value that is set holds as it is, also 600.
+    #: The same for the phase `train`.
     train_seconds: float = 600.0
     #: The same for the phase `data`.
     data_seconds: float = 600.0

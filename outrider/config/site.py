@@ -91,7 +91,8 @@ def site_timeouts(
         heartbeat_seconds=config.get(AgentSection).heartbeat_seconds,
         suspect_seconds=policy.heartbeat_timeout,
         lost_seconds=policy.hard_limit_seconds,
-        hang_seconds=(own.hang_seconds if own else None) or policy.train_seconds,
+        hang_seconds=(own and own.hang_seconds)
+        or policy.train_seconds * policy.is_set("train_seconds"),
         snapshot_seconds=policy.snapshot_deadline_seconds,
         wait_seconds=policy.wait_seconds,
         node_failure_seconds=policy.node_failure_seconds,

@@ -148,7 +148,7 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
         replay: the steps that the job's restart runs again, or skips.
         verdict: of the rerun that found the fault.
         paused_s: how long a job that seemed to hang took to continue by itself.
-        restart_cost_s: the time of the steps that its restart would have lost, and of its start.
+        restart_cost_s: in incidents of 0.5.0, what its restart would have cost.
         may_stop_jobs: its evidence is enough for a drain, and a second layer would restart jobs.
     """
 
@@ -337,7 +337,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
             not known how.
         has_seen_progress: if not, `quiet` counts from when the witness first heard of the attempt.
         launchers_left: the launchers of all ranks have left on a signal.
-        limit_seconds, limit_reason: of a stall, by what its ranks do; 0: that of its phase.
+        limit_seconds, limit_reason: of a stall. 0: none, if there is a reason; else its phase's.
         is_expected: they work, or have come out of such a pause before.
     """
 

@@ -26,8 +26,10 @@ import click
 
 from outrider.base.errors import InputError
 from outrider.base.rank_environment import (
+    HANG_TIMEOUT,
     RANK_VARIABLES,
     first_attempt_in,
+    hang_timeout,
     job_name,
     launch_of,
     number_of,
@@ -61,7 +63,7 @@ RENDEZVOUS: Final = {
 PASSED_ON: Final = (
     *("role", "numa_binding", "rdzv_conf", "signals_to_handle", "redirects", "tee"),
     *("local_ranks_filter", "duplicate_stdout_filters", "duplicate_stderr_filters"),
-    "log_line_prefix_template",
+    *("log_line_prefix_template", "hang_timeout"),
 )
 #: What `--preload torch` loads. The first optimizer imports `torch._dynamo`.
 TORCH: Final = (
@@ -207,6 +209,7 @@ class Arguments(TypedDict):
     join: str
     batch_host: str | None
     max_restarts: int | None
+    hang_timeout: str
     rdzv_endpoint: str | None
     rdzv_id: str | None
     master_addr: str | None
@@ -283,6 +286,14 @@ class Arguments(TypedDict):
     help="Maximum number of restarts after failures. Restarts that the site orders do not count. "
     f"Default: {RESTARTS}. Unless a number above 0 is given, no restart replaces the checkpoint of "
     "a script that does not resume.",
+)
+@click.option(
+    "--hang-timeout",
+    envvar=HANG_TIMEOUT,
+    default="",
+    metavar="SECONDS|off",
+    help="Restart the job after this time without a step; off: after no stall. Default: "
+    f"${HANG_TIMEOUT}, else only on proof of a hang, or at its process group's time-out.",
 )
 @_option("--rdzv-endpoint", help="HOST:PORT of the first node. Default: from Slurm.")
 @_option("--rdzv-id", help="Name of the job. Default: $OUTRIDER_JOB, else the scheduler's.")
@@ -442,6 +453,8 @@ def make_options(given: Arguments, environment: dict[str, str]) -> LaunchOptions
         own = {"OMP_NUM_THREADS": "1"}  # as torchrun does
     else:
         own = {}
+    if given["hang_timeout"]:
+        own[HANG_TIMEOUT] = given["hang_timeout"]
     job = given["rdzv_id"] or job_name(environment) or "job"
     if root := environment.get("OUTRIDER_SNAPSHOTS"):
         try:
@@ -462,6 +475,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> LaunchOptions
         launch=launch_of(environment) or str(2**30 + randbelow(2**30)),
         first_attempt=first_attempt_in(start_of(environment)),
         master_port=None if endpoint and endpoint[1] == master_port else master_port,
+        hang_seconds=hang_timeout(own),
         grace_seconds=given["shutdown_timeout"],
         **_rendezvous_times(given["rdzv_conf"]),
     )

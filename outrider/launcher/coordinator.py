@@ -11,8 +11,8 @@ of the last order.
 
 The waits for an order and for ranks to end last longer while a rank is writing a snapshot.
 
-This module has the phases of an attempt. It asks `membership` who takes part, `own_restarts` and
-`checkpoint_guard` whether to restart, and `slot_placement` where.
+This module has the phases of an attempt. It asks `membership` who takes part, `job_stalls`,
+`own_restarts` and `checkpoint_guard` whether to restart, and `slot_placement` where.
 """
 
 import dataclasses
@@ -30,6 +30,7 @@ from outrider.launcher.checkpoint_guard import combined, restart_refusal, restar
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.deputies import DEPUTIES, start_parts
 from outrider.launcher.job_plan import NO_NODE, JobPlan
+from outrider.launcher.job_stalls import JobStalls
 from outrider.launcher.membership import Membership
 from outrider.launcher.messages import (
     Checkpoints,
@@ -127,6 +128,8 @@ class Coordinator:
         self.nodes = self._members.nodes
         self._placement = SlotPlacement(plan, self._members, self.log.append)
         self._restarts = OwnRestarts(plan, self._members, self._placement, self.log.append)
+        self._stalls = JobStalls(plan.hang_seconds, self.log.append)
+        self._stalls.begin(now)
         self._downtime = DowntimeClock()
         self._phase_start_t = now
         self._wait_logged_t = now
@@ -199,6 +202,7 @@ class Coordinator:
                 self._fast_attempt = max(self._fast_attempt, message.fast_attempt)
                 if message.steps is not None:
                     self._restarts.on_steps(message.steps)
+                self._on_progress(node, message, now)
                 if message.held:
                     self._held_t = now
                 self._on_service(node, taken_out=message.taken_out)
@@ -229,6 +233,8 @@ class Coordinator:
         if self.phase is Phase.RUNNING:
             if loss := self._members.first_loss(self.layout, now):
                 self._fail(loss, 1, now)
+            if self._failure is None:
+                self._check_stall(now)
             if self._failure is None:
                 self._placement.name_bad_nodes(now - self._phase_start_t)
             if self._failure is not None and now >= self._decide_t(self._failure):
@@ -316,6 +322,7 @@ class Coordinator:
         self._unfinished_ranks = sum(layout.ranks)
         self._writing_t = -math.inf
         self._drained_nodes.clear()
+        self._stalls.begin(now)
         self._enter(Phase.RUNNING, now)
         self._publish_layout(now)
         return self.advance(now)
@@ -361,7 +368,8 @@ class Coordinator:
             self._unfinished_ranks -= exit_.local_rank not in node.finished_ranks
             node.finished_ranks.add(exit_.local_rank)
             if not self._unfinished_ranks:
-                self._finish(0, "", now)
+                work = self.layout.dropped_work
+                self._finish(int(bool(work)), work and coordinator_text.dropped_work(work), now)
             return
         rank = self._first_ranks[name] + exit_.local_rank
         text = coordinator_text.rank_exit(rank, name, exit_.code)
@@ -397,6 +405,16 @@ class Coordinator:
             self.layout = replace(self.layout, checkpoints=known)
         if seen.evidence == CheckpointEvidence.UNREAD:
             self._finish(1, restart_refusal(seen), now)
+
+    def _on_progress(self, name: str, ping: Ping, now: float) -> None:
+        attempt = self.layout.attempt
+        if self.phase is not Phase.RUNNING or name not in self._first_ranks:
+            return
+        if ping.stepped and ping.stepped[0] == attempt:
+            self._stalls.on_step(now - ping.stepped[1])
+        if ping.stacks and ping.stacks[0] == attempt:
+            first = self._first_ranks[name]
+            self._stalls.add(ping.stacks[1], range(first, first + self.nodes[name].join.ranks), now)
 
     def _on_writing(self, name: str, now: float) -> None:
         failure = self._failure
@@ -474,6 +492,24 @@ class Coordinator:
 
     # --- decisions ---
 
+    def _site_acts(self, now: float) -> bool:
+        return any(node.join.site_acts for node in self.nodes.values() if not node.is_silent(now))
+
+    def _check_stall(self, now: float) -> None:
+        """Fail an attempt that has reached the limit of a stall, unless it would stay down."""
+        layout, size = self.layout, sum(self.layout.ranks)
+        limit = self._stalls.reached_limit(size, now, site_acts=self._site_acts(now))
+        if limit is None:
+            return
+        text = f"{limit.reason}; {self._stalls.describe(size, now)}"
+        refusal = restart_refusal(layout.checkpoints) if self.plan.guards_checkpoints else ""
+        if limit.ground == "watchdog" and layout.restarts >= self.plan.max_restarts:
+            refusal = "no restart is left"
+        if refusal:
+            self._stalls.log_once("left", f"the job is left running ({text}); {refusal}")
+        else:
+            self._fail(text, 1, now)
+
     def _fail(
         self,
         text: str,
@@ -494,9 +530,7 @@ class Coordinator:
         """
         if self._failure is not None:
             return
-        site_acts = any(
-            other.join.site_acts for other in self.nodes.values() if not other.is_silent(now)
-        )
+        site_acts = self._site_acts(now)
         wait = self.plan.order_seconds if site_acts else SETTLE_SECONDS
         if site_acts and is_planned and not self._drained_nodes:
             site_acts = False
@@ -567,6 +601,9 @@ class Coordinator:
         """End the running attempt on all nodes."""
         attempt = self.layout.attempt
         self.layout = replace(self.layout, running=False)
+        skips = self.layout.checkpoints.evidence == CheckpointEvidence.SNAPSHOTS
+        if skips and self.phase is Phase.RUNNING and (work := self._stalls.interrupted_work()):
+            self.layout = replace(self.layout, dropped_work=work)
         rank = self._failed_rank
         stop = Stop(attempt=attempt, grace_seconds=grace_seconds, reason=reason, rank=rank)
         if not is_ordered and self._failure and not self._failure.is_planned:

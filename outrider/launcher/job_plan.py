@@ -25,6 +25,7 @@ class JobPlan:
         wait_seconds: how long a job that has run waits for a node, unless its site sets that.
         join_seconds: how long more nodes than `nodes_min` are waited for.
         has_snapshots: the job has a folder for snapshots, which may fix its size.
+        hang_seconds: how long its owner allows a stall; 0: off; None: not set.
     """
 
     job: str
@@ -42,3 +43,4 @@ class JobPlan:
     wait_seconds: float = 3600.0
     join_seconds: float = 30.0
     has_snapshots: bool = False
+    hang_seconds: int | None = None

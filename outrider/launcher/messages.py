@@ -5,6 +5,7 @@ from typing import Literal
 import msgspec
 
 from outrider.protocol.wire import Placement
+from outrider.signals import StacksPayload
 
 #: A node's result in the test before the start; empty: there was no test.
 Preflight = Literal["", "passed", "failed", "unknown"]
@@ -134,6 +135,8 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
         released_fence: of the site's last order that has returned this node to service.
         fast_attempt: the last one that has used standbys or received caches on this node.
         steps: None if the script reports none, or does not resume.
+        stepped: the attempt that runs here, and the seconds since its last step; None: it has none.
+        stacks: that attempt, and new answers of ranks that make no steps.
     """
 
     writing: bool = False
@@ -144,6 +147,8 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
     released_fence: int = 0
     fast_attempt: int = 0
     steps: StepRange | None = None
+    stepped: tuple[int, float] | None = None
+    stacks: tuple[int, StacksPayload] | None = None
 
 
 class Leaving(_Message, tag="leaving", frozen=True, kw_only=True):
@@ -223,6 +228,7 @@ class Layout(_Message, tag="layout", frozen=True, kw_only=True):
         launch: submission of the job, the same for all attempts.
         discarded_attempt: no rank resumes from copies in memory of this attempt or earlier ones.
         checkpoints: the highest evidence that a launcher has reported.
+        dropped_work: what a restart has cut short between two steps.
         is_part: for a launcher that is not a deputy. `members` are the deputies, and `slots`,
             `spares` and `without` name no node but the receiver's.
     """
@@ -244,6 +250,7 @@ class Layout(_Message, tag="layout", frozen=True, kw_only=True):
     is_part: bool = False
     placement: Placement = Placement()
     leaving: tuple[str, ...] = ()
+    dropped_work: str = ""
 
 
 class Start(_Message, tag="start", frozen=True, kw_only=True):

@@ -29,7 +29,6 @@ from outrider.launcher.coordinator import WRITING_SECONDS_MAX
 from outrider.launcher.coordinator_link import CoordinatorLink
 from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.hang_sources import HangSources
-from outrider.launcher.hung_ranks import describe_hang
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.launch_plan import LaunchOptions
 from outrider.launcher.membership import SILENCE_LIMIT_SECONDS
@@ -49,7 +48,7 @@ from outrider.launcher.messages import (
 )
 from outrider.launcher.output import RankOutput, last_lines
 from outrider.launcher.rank_memory import RankMemory
-from outrider.launcher.rank_process import STACK_SIGNAL
+from outrider.launcher.rank_stacks import RankStacks
 from outrider.launcher.rank_start import RankStart
 from outrider.launcher.rank_variables import rank_environment
 from outrider.launcher.repeated_errors import last_exception
@@ -71,8 +70,8 @@ REPORTERS: Final = 3
 INSPECT_SECONDS: Final = 20.0
 #: How often it is checked that the node can keep its standbys, seconds.
 STANDBY_SECONDS: Final = 2.0
-#: Time for the ranks to write their stacks, seconds.
-STACK_SECONDS: Final = 0.5
+#: Time between two looks at ranks that have made no step for as long, seconds.
+STALL_SECONDS: Final = 6.0
 #: A rank that has not begun to save this long after it was asked to end is taken to be frozen.
 FROZEN_SECONDS: Final = 5.0
 #: The writing of a frozen rank's copies is abandoned after this time without progress, seconds.
@@ -118,6 +117,7 @@ class Launcher:
         self._start: Start | None = None
         self._ranks: dict[int, LaunchedRank] = {}
         self._memory = RankMemory()
+        self._stacks = RankStacks()
         self._code = CodeWatch(
             job_folder(options.snapshots, options.plan.job) if options.snapshots else None
         )
@@ -192,6 +192,9 @@ class Launcher:
             if self._agent is not None:
                 self._node = await self._agent.connect(self._options.plan.job) or self._node
             await self._supervisor.open()
+            await self._stacks.open()
+            if self._options.kind != "command":
+                self._spawn(self._follow_stalls())
             self._standbys.prepare()  # the modules of `--preload`, while nodes join
             self._spawn(self._watch_standbys())
             if await parent_job.has_ended(os.environ) or not await self._link.open(self._node):
@@ -202,7 +205,7 @@ class Launcher:
                 return await self._exit_code
             from outrider.launcher.incident_report import IncidentReport
 
-            incidents = IncidentReport(config, self._log, self._describe_hang, self._last_step_t)
+            incidents = IncidentReport(config, self._log)
             self._spawn(incidents.follow())
             code = await self._exit_code
             if not self._leaving:
@@ -237,6 +240,7 @@ class Launcher:
             await self._agent.close()
         await self._supervisor.close()
         self._memory.close()
+        self._stacks.close()
         if self._hang_sources is not None:
             self._hang_sources.close()
         await asyncio.to_thread(self._output.close, lambda: bool(self._leaving))
@@ -278,7 +282,9 @@ class Launcher:
             )  # it may have gone to a coordinator that was lost
 
     def _make_ping(self) -> Ping:
+        step_t = self._last_step_t()
         return Ping(
+            stepped=(self._attempt, round(time.monotonic() - step_t, 1)) if step_t else None,
             writing=self._is_writing(),
             checkpoints=self._checkpoints(),
             taken_out=self._agent is not None and self._agent.is_out_of_service,
@@ -301,25 +307,15 @@ class Launcher:
         last = (self._memory.marks(local_rank).get(Mark.LAST_STEP) for local_rank in self._ranks)
         return max((step.ns / 1e9 for step in last if step), default=0.0)
 
-    async def _describe_hang(self) -> list[str]:
-        """Ask the running ranks for their stacks, and compare them."""
-        paths = {
-            process.rank: _stack_file(process)
-            for process in self._ranks.values()
-            if process.code is None
-        }
-        if not paths or self._ending is not None:
-            return []
-        for path in paths.values():
-            with contextlib.suppress(OSError):
-                os.truncate(path, 0)
-        self._signal_ranks(STACK_SIGNAL)
-        await asyncio.sleep(STACK_SECONDS)
-        dumps = dict.fromkeys(paths, "")
-        for rank, path in paths.items():
-            with contextlib.suppress(OSError):
-                dumps[rank] = path.read_text(errors="replace")
-        return describe_hang(dumps)
+    async def _follow_stalls(self) -> None:
+        """Send the coordinator the ranks' answers for as long as they make no steps."""
+        while True:
+            await asyncio.sleep(STALL_SECONDS)
+            start, step_t = self._start, self._last_step_t()
+            pids = {rank.rank: rank.pid for rank in self._ranks.values() if rank.code is None}
+            if start and pids and not self._stopping and time.monotonic() > step_t + STALL_SECONDS:
+                sample = await self._stacks.sample(pids)
+                self._link.send(replace(self._make_ping(), stacks=(start.attempt, sample)))
 
     # --- what the coordinator asks for ---
 
@@ -437,7 +433,7 @@ class Launcher:
                 timeouts=asdict(timeouts) if timeouts and local_rank == 0 else None,
                 evidence=self._memory.evidence_path(local_rank) if guards else "",
                 trained_t=start.checkpoints.trained_t if has_own_files else None,
-                stack=str(_stack_file(rank)) if options.watched_config else "",
+                stack=self._stacks.name,
                 report=self._memory.report_path(local_rank),
                 records=options.preload is None,
             )
@@ -519,6 +515,7 @@ class Launcher:
         if stop.grace_seconds > 0:
             self._memory.announce_failure(stop.rank, None if self._leaving else stop.moved)
             self._end_ranks(signal.SIGTERM, stop.grace_seconds)
+            self._signal_ranks(signal.SIGCONT)  # a stopped rank saves too
         elif self._ending is None or not self._is_writing():
             self._signal_ranks(signal.SIGKILL)
         self._check_ended()
@@ -735,10 +732,6 @@ class Launcher:
             )
             if result := await _write_copies(lost, self._link.clock):
                 self._log(f"a rank has not saved its state: {result}")
-
-
-def _stack_file(rank: LaunchedRank) -> Path:
-    return rank.files[1].with_suffix(".stack")
 
 
 async def _inspect(files: tuple[Path, Path]) -> list[str]:

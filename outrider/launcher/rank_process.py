@@ -5,7 +5,6 @@ Standard library only, because the script inherits all that is loaded here.
 
 import builtins
 import contextlib
-import faulthandler
 import gc
 import importlib
 import os
@@ -89,11 +88,7 @@ class RankProcess:
         show_command_line(["python", *(["-m"] if kind == "module" else []), *arguments])
         if kind == "command":
             _run_command(arguments)
-        if start.stack:
-            descriptor = os.open(start.stack, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-            faulthandler.register(STACK_SIGNAL, descriptor, all_threads=False)
-        if start.watch_steps:
-            _report_stacks_from_the_start()
+        _report_stacks_from_the_start(start)
         for name in self._preparation.modules:
             with collector_paused():
                 self._import_named(name)
@@ -220,11 +215,15 @@ def _without_own_frames(trace: types.TracebackType | None) -> types.TracebackTyp
     return trace
 
 
-def _report_stacks_from_the_start() -> None:
-    """Let the agent ask where this rank is, so that one that hangs before it attaches is named."""
+def _report_stacks_from_the_start(start: RankStart) -> None:
+    """Let launcher and agent ask where this rank is: it may hang before it attaches."""
     from outrider.protocol.local_socket.rank import StackHello
     from outrider.sdk.watch.stack_reporter import report_stacks
 
+    if start.stack:
+        report_stacks(f"\0{start.stack}", threading.get_ident(), StackHello(), STACK_SIGNAL)
+    if not start.watch_steps:
+        return
     hello = StackHello(
         job=os.environ["OUTRIDER_JOB"],
         launch=os.environ.get("OUTRIDER_LAUNCH", ""),

@@ -53,7 +53,7 @@ class RankStart:
         timeouts: the fields of `SiteTimeouts`, for the one rank that checks its process group.
         evidence: file that records its use of checkpoints; empty: that is not observed.
         trained_t: see `CheckpointUse`.
-        stack: file that its stack is appended to on `STACK_SIGNAL`; empty: none.
+        stack: the launcher's abstract socket that asks for its stack; empty: none.
         report: file that its `ImportRecord` is appended to.
         records: it records its imports, unless they were done in advance.
     """

@@ -18,7 +18,7 @@ from outrider.base.rank_environment import number_of
 
 #: Time that a proposed value leaves for votes, a snapshot and the order, seconds.
 MARGIN_SECONDS: Final = 60
-#: PyTorch's default for NCCL. A hang that only this time-out ends should not last longer.
+#: PyTorch's default for NCCL.
 NCCL_SECONDS: Final = 600
 #: InfiniBand waits this long times two to the power of `NCCL_IB_TIMEOUT` for each try, seconds.
 _IB_UNIT_SECONDS: Final = 4.096e-6
@@ -33,7 +33,7 @@ class SiteTimeouts:
         heartbeat_seconds: between two heartbeats.
         suspect_seconds: silence after which a node is suspected.
         lost_seconds: silence after which it is lost.
-        hang_seconds: time without a step after which the job is restarted.
+        hang_seconds: time without a step after which the site restarts the job; 0: it sets none.
         snapshot_seconds: time that an emergency snapshot may take.
         wait_seconds: how long a job keeps its allocation while it waits for a node.
         node_failure_seconds: period of the job's failure record.
@@ -91,11 +91,6 @@ def collective_warnings(site: SiteTimeouts, backend: str, seconds: float) -> Ite
             f"{name} fires too early: ranks abort before the site judges a hang or a silent node "
             f"({needed:g} s); use init_process_group(timeout=timedelta(seconds="
             f"{needed + MARGIN_SECONDS:.0f}))"
-        )
-    elif not site.acts and seconds > NCCL_SECONDS:
-        yield (
-            f"{name} fires too late: no site restarts this job, so a hang lasts that long; use "
-            f"init_process_group(timeout=timedelta(seconds={NCCL_SECONDS}))"
         )
 
 

@@ -3,6 +3,7 @@
 import atexit
 import functools
 import math
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
@@ -10,6 +11,7 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Any, Final, Literal
 
+from outrider.base.rank_environment import hang_timeout
 from outrider.protocol import resume_trace
 from outrider.sdk.refusals import NOTHING_ATTACHED
 from outrider.sdk.run import Run
@@ -136,6 +138,7 @@ def next_identity() -> RankIdentity:
     Each `attach` is a run of its own, such as a fold of a cross-validation. One that follows a
     failed run tries that again.
     """
+    hang_timeout(os.environ)  # raises here, and not in the thread that sends it
     identity = RankIdentity.from_environment()
     earlier = [
         run

@@ -9,12 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+import msgspec
+
 from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import CopyRequest, Decision, Verdict, Vote
 from outrider.parsers.dumps.stack_locations import stacks_data
-from outrider.signals import Signal
+from outrider.signals import PendingCall, Signal
 
 RANKS: Final = 4
 ANSWER_SECONDS: Final = 2.0
@@ -35,6 +37,8 @@ class PauseKind:
     samples: tuple[Sample, ...]
     seconds: tuple[float, ...] = ()
     is_in_step: bool = False
+    #: The operation that a busy rank has left unfinished; the others wait in an all-reduce.
+    pending: PendingCall | None = None
 
 
 PAUSES: Final = {
@@ -61,7 +65,19 @@ PAUSES: Final = {
     ),
     # The slowest step in the logs of MLPerf Training 5.0 is late by 30 s.
     "jitter": PauseKind((WAITING,), (1, 2, 8, 30), True),
+    # The lengths below are chosen. `datasets` sleeps for 60 s after each HTTP 429.
+    "rate limit": PauseKind((("idle", "hub.py:4:sleep", *_LOADER),), (60, 120, 300)),
+    "fuse": PauseKind((("idle", "rows.py:8:open", *_LOADER),), (130, 300, 900)),
+    "upload": PauseKind((("idle", "threading.py:3:wait", "train.py:80:main"),), (110, 680)),
+    "rollout": PauseKind(
+        (("idle", "queue.py:4:get", "train.py:42:main"),),
+        (45, 290, 1100),
+        True,
+        PendingCall("gloo 0 0 0>1", 0, 2, "recv"),
+    ),
 }
+LONG_STEP_SECONDS: Final = 100.0
+_LONG_STEP: Final = PauseKind((("cpu", "model.py:8:forward", "train.py:45:main"),), is_in_step=True)
 HANGS: Final = {
     "stopped": PauseKind((("stopped",),)),
     "deadlock": PauseKind((("idle", "train.py:44:acquire", "train.py:44:main"),), is_in_step=True),
@@ -69,6 +85,7 @@ HANGS: Final = {
     "loop": PauseKind((("cpu", "train.py:3:search", "train.py:47:main"),), is_in_step=True),
     "sleep": PauseKind((("idle", "train.py:61:sleep", "train.py:61:main"),)),
     "debugger": PauseKind((("traced",),)),
+    "mismatch": PauseKind((WAITING,), pending=PendingCall("gloo 0 0 0>1", 0, 2, "recv")),
 }
 
 
@@ -76,7 +93,7 @@ class PausingJob:
     """Runs steps and pauses, and keeps the witness's votes against the job.
 
     Attributes:
-        risk_steps: what its agents report that a restart would lose.
+        timeout_seconds: of its process group; `owner_seconds`: its owner's limit.
     """
 
     def __init__(
@@ -85,10 +102,12 @@ class PausingJob:
         self.now = 0.0
         self.step = 0
         self.attempt = 1
-        self.risk_steps: int | None = 0
+        self.timeout_seconds = 1800.0
+        self.owner_seconds: int | None = None
+        self._paused_t = 0.0
         self.votes: list[Vote] = []
         self._policy = policy or Policy(mode="act")
-        self._step_seconds = step_seconds
+        self.step_seconds = step_seconds
         self._chance = random.Random(seed)  # noqa: S311
         self._engine = Engine(small_fleet(), self._policy, "w1", ("w1",))
         self._asked_t: float | None = None
@@ -104,21 +123,26 @@ class PausingJob:
     def train(self, steps: int) -> None:
         """Finish some steps."""
         for _ in range(steps):
-            self.now += self._step_seconds
+            if self.step_seconds > LONG_STEP_SECONDS:  # its ranks are asked meanwhile
+                assert self.pause(_LONG_STEP, self.step_seconds, (0,), tick=5.0) is None
+            else:
+                self.now += self.step_seconds
             self.step += 1
-            self.send("step", self.step, step_s=self._step_seconds)
+            self.send("step", self.step, step_s=self.step_seconds)
             self._note(self._engine.advance(self.now))
 
-    def pause(self, kind: PauseKind, seconds: float, busy: Sequence[int] = (1,)) -> float | None:
+    def pause(
+        self, kind: PauseKind, seconds: float, busy: Sequence[int] = (1,), tick: float = 1.0
+    ) -> float | None:
         """Make no step, while all but the `busy` ranks wait. Return when it was restarted."""
-        began = self.now
+        began = self._paused_t = self.now
         self.votes.clear()
         self._asked_t = None
         for rank in range(RANKS):
             step = self.step + 1 if kind.is_in_step else None
             self.send("phase", "train", rank, situation="stalled", open_step=step)
         while self.now < began + seconds:
-            self.now += 1.0
+            self.now += tick
             if self._asked_t is not None and self.now >= self._asked_t + ANSWER_SECONDS:
                 self._answer(kind, busy, self._asked_t)
             self._note(self._engine.advance(self.now))
@@ -142,21 +166,32 @@ class PausingJob:
         for rank in range(RANKS):
             use, *frames = self._chance.choice(kind.samples) if rank in busy else WAITING
             lines = ['  File "{}", line {} in {}'.format(*frame.split(":")) for frame in frames]
-            data = stacks_data({rank: lines}) | {
-                "uses": {use: [rank]},
-                "risk_steps": self.risk_steps,
-            }
+            waits = self._waits(kind, frames, asked_t, is_busy=rank in busy)
+            lines += [msgspec.json.encode(waits).decode()] if frames else []
+            data = stacks_data({rank: lines})
+            data |= {"uses": {use: [rank]}, "hang_s": self.owner_seconds}
             self.send(
                 "stacks", None, rank, observed_s=asked_t, uses_s=asked_t - self._answered_t, **data
             )
         self._answered_t = self.now
+
+    def _waits(self, kind: PauseKind, frames: list[str], t: float, *, is_busy: bool) -> Any:
+        """Return what a rank reads from PyTorch. One that is not busy has joined one more call."""
+        number = self.step + (not is_busy)
+        found = {"calls": self.step, "compiles": frames == list(_COMPILE)}
+        call = kind.pending if is_busy else PendingCall("gloo 0 0", number, RANKS, "all_reduce")
+        if call is None:
+            return found
+        times = {"still_s": t - self._paused_t, "timeout_s": self.timeout_seconds}
+        calls = {"is_pending": True, "joined": {"gloo 0 0": number}, "pending": [call]}
+        return found | times | calls
 
     def _note(self, decisions: list[Decision]) -> None:
         for decision in decisions:
             if isinstance(decision, CopyRequest) and decision.stalled and self._asked_t is None:
                 self._asked_t = self.now
             elif isinstance(decision, Vote) and decision.verdict is Verdict.FAULTY:
-                self.votes.append(decision)
+                self.votes += [decision] * (decision.details.attempt in (None, self.attempt))
 
 
 def play_healthy_job(seed: int) -> Counter[tuple[str, str]]:
@@ -166,12 +201,13 @@ def play_healthy_job(seed: int) -> Counter[tuple[str, str]]:
     published one, times a factor between 0.5 and 1.5.
     """
     chance = random.Random(f"pauses {seed}")  # noqa: S311
-    job = PausingJob(step_seconds=chance.choice((0.3, 1.0, 3.0, 12.0)), seed=seed)
+    job = PausingJob(step_seconds=chance.choice((0.3, 1.0, 3.0, 12.0, 1800.0)), seed=seed)
+    job.timeout_seconds = max(job.timeout_seconds, 2 * job.step_seconds)
     busy = {name: chance.choice(((0,), (2,), range(RANKS))) for name in PAUSES}
     counts: Counter[tuple[str, str]] = Counter()
     for turn in range(12):
-        job.train(10)
-        irregular = chance.choice(("recompilation", "storage", "storage", "jitter"))
+        job.train(1 if job.step_seconds > LONG_STEP_SECONDS else 10)
+        irregular = chance.choice(list(PAUSES)[2:])
         name = ("save", "evaluation", irregular)[(seed + turn) % 3]
         seconds = chance.choice(PAUSES[name].seconds) * chance.uniform(0.5, 1.5)
         counts[name, "restarts"] += job.pause(PAUSES[name], seconds, busy[name]) is not None

@@ -1,5 +1,6 @@
 """A device that hangs in a kernel is told from its peers, which wait for it in a collective."""
 
+import functools
 import time
 from pathlib import Path
 
@@ -49,7 +50,11 @@ class Optimizer(torch.optim.SGD):
 def parallel(style: str, model, rank: int):
     """Return the function that queues the forward and backward pass of a step."""
     batch = torch.ones(2, WIDTH, device=DEVICE)
-    if style == "ddp":
+    if style == "checkpointed":
+        from torch.utils.checkpoint import checkpoint
+
+        model[2].forward = functools.partial(checkpoint, model[2].forward, use_reentrant=False)
+    if style in ("ddp", "checkpointed"):
         model = torch.nn.parallel.DistributedDataParallel(model)
     elif style == "fsdp2":
         mesh = dist.init_device_mesh(DEVICE_TYPE, (WORLD,))
@@ -87,7 +92,7 @@ def last_devices(group) -> LastDevices | None:
 
 
 @pytest.mark.slow(quick=["ddp"])
-@pytest.mark.parametrize("style", ["ddp", "fsdp2", "fsdp2-tp", "pipeline"])
+@pytest.mark.parametrize("style", ["ddp", "checkpointed", "fsdp2", "fsdp2-tp", "pipeline"])
 def test_the_device_is_named_in_any_part_of_a_step(tmp_path: Path, style: str) -> None:
     def main(rank: int) -> None:
         import torch.distributed.fsdp

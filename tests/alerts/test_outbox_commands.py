@@ -335,8 +335,7 @@ async def test_report_lists_refused_actions_and_outcomes(leader: Leader) -> None
     ("action", "cost", "words"),
     [
         ("snapshot", 90.0, "not have restarted it"),
-        ("restart", 90.0, "cost 90 s"),
-        ("restart", None, "cost all steps"),
+        ("restart", None, "would have restarted it"),
     ],
 )
 async def test_a_job_that_has_continued_is_a_false_alarm(leader, capsys, action, cost, words):

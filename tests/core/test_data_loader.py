@@ -1,10 +1,11 @@
 """A stalled data loader of one rank is reported like a hang; a job may load data as a whole."""
 
 from drills.harness.core_cluster import Cluster, small_fleet
+from outrider.config.policy import Policy
 
 
-def training(step_s: float = 2.0, nodes: int = 9) -> Cluster:
-    cluster = Cluster(fleet=small_fleet(nodes=nodes, gpus=2), step_s=step_s)
+def training(step_s: float = 2.0, nodes: int = 9, **policy) -> Cluster:
+    cluster = Cluster(small_fleet(nodes=nodes, gpus=2), Policy(mode="act", **policy), step_s=step_s)
     cluster.run(30)
     cluster.stepping = False
     return cluster
@@ -35,8 +36,8 @@ def test_pages_for_one_rank_without_data_after_a_few_steps() -> None:
     assert cluster.changes("confirmed")[0].culprit == "data"
 
 
-def test_restarts_only_after_the_limit_of_the_phase() -> None:
-    cluster = training()
+def test_restarts_only_after_a_limit_that_the_site_has_set() -> None:
+    cluster = training(data_seconds=601.0)
     phase(cluster, "data", rank=7)
     cluster.run(590)
     assert "restart" not in {action.action for action in cluster.actions()}

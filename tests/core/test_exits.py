@@ -228,6 +228,7 @@ def test_hang_that_joined_a_page_requests_its_restart_after_the_limit() -> None:
         cluster.signal("gpu_state", node="n3", gpu=0, data=data)
     cluster.run(20)
     assert reported(cluster) == [("gpu.thermal", "page")], "the hang is its consequence"
+    cluster.signal("stacks", job="j1", node="n1", data={"hang_s": 600})
     cluster.run(600)
     assert reported(cluster)[-1] == ("job.hang", "restart") and len(orders(cluster, "restart")) == 1
 

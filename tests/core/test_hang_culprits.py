@@ -82,7 +82,7 @@ def test_all_witnesses_ask_twice_before_the_report_and_then_ever_less_often() ->
         len({request.decision_id for request in cluster.copies()}) == 2 and not cluster.confirmed()
     )
     cluster.run(200)
-    assert len({request.decision_id for request in cluster.copies()}) == 6
+    assert len({request.decision_id for request in cluster.copies()}) == 8
     assert all(request.stalled for request in cluster.copies())
 
 

@@ -1,7 +1,5 @@
 """How long a stall may last follows from what its ranks do, and from the job's earlier pauses."""
 
-import os
-
 import pytest
 
 from detectors.core.witness.engine import Engine
@@ -23,35 +21,61 @@ def training(policy=None):
     return job
 
 
-def test_a_stopped_rank_is_restarted_early_with_the_reason():
-    job = training()
-    assert job.pause(HANGS["stopped"], 700) == pytest.approx(75, abs=3)
-    assert job.votes[0].response == "page"
-    assert "the limit for a restart is 75 s, because a rank is stopped" in job.votes[0].reason
+@pytest.mark.parametrize(
+    ("kind", "reason"),
+    [
+        ("stopped", "rank 1 is stopped"),
+        ("mismatch", "its ranks wait for each other: rank 1 in recv"),
+    ],
+)
+@pytest.mark.parametrize("step_seconds", [1.0, 90.0])
+def test_proof_ends_a_job_within_a_minute_also_in_the_first_step_after_a_restart(
+    kind, reason, step_seconds
+):
+    job = PausingJob(step_seconds=step_seconds)
+    job.train(20)
+    for _ in range(3):
+        assert 29 < job.pause(HANGS[kind], 700) < 40
+        assert f"it is restarted, because {reason}" in job.votes[-1].reason
 
 
 @pytest.mark.parametrize("kind", ["deadlock", "loader", "loop", "sleep"])
-@pytest.mark.parametrize("busy", [[], [2], range(4)], ids=["none", "one", "all"])
-@pytest.mark.parametrize("earlier", [(), ("save", "evaluation")], ids=["first", "later"])
-def test_ranks_that_idle_or_loop_are_reported_and_get_the_full_limit(kind, busy, earlier):
+@pytest.mark.parametrize("timeout", [600, 1800])
+def test_without_proof_a_job_is_ended_just_before_its_process_group_times_out(kind, timeout):
     job = training()
-    for name in earlier:
-        job.pause(PAUSES[name], 100)
-        job.train(7)
-    assert job.pause(HANGS[kind], 700, busy) == 600
-    assert job.votes[0].response == "page"
+    job.timeout_seconds = timeout
+    assert timeout - 10 < job.pause(HANGS[kind], 4000) < timeout
+    assert job.votes[0].response == "page" and job.votes[0].subject.rank == 1
+    assert f"restarted after {timeout - 8} s at the latest, because" in job.votes[0].reason
 
 
-@pytest.mark.parametrize(("risk_steps", "limit"), [(300, 300), (3600, 600), (None, 600)])
-def test_a_restart_that_would_lose_more_waits_longer(risk_steps, limit):
+@pytest.mark.parametrize(
+    ("kind", "busy"), [("debugger", [1]), ("stopped", range(4)), ("loop", range(4))]
+)
+def test_a_job_without_a_limit_or_that_a_person_has_stopped_is_left_running(kind, busy):
     job = training()
-    job.risk_steps = risk_steps
-    assert job.pause(HANGS["stopped"], 700) == pytest.approx(limit, abs=3)
+    assert job.pause(HANGS[kind], 4000, busy) is None
+    assert "it is left running" in job.votes[0].reason
 
 
-@pytest.mark.parametrize(("kind", "busy"), [("debugger", [1]), ("stopped", range(4))])
-def test_what_a_person_has_stopped_gets_the_full_limit(kind, busy):
-    assert training().pause(HANGS[kind], 700, busy) == 600
+def test_ranks_that_are_all_in_one_collective_may_only_transfer_slowly():
+    assert training().pause(HANGS["loop"], 1500, busy=[]) is None
+
+
+@pytest.mark.parametrize(
+    ("seconds", "kind", "ended"),
+    [(90, "loop", 90), (900, "stopped", 30), (0, "stopped", None), (0, "loop", None)],
+)
+def test_the_owners_limit_replaces_the_sites_for_all_jobs(seconds, kind, ended):
+    job = training(Policy(train_seconds=60.0))
+    job.owner_seconds = seconds
+    assert job.pause(HANGS[kind], 2000) == (ended and pytest.approx(ended, abs=3))
+
+
+def test_the_owners_limit_spares_a_compilation():
+    job = training()
+    job.owner_seconds = 60
+    assert job.pause(PAUSES["recompilation"], 900, range(4)) is None
 
 
 @pytest.mark.parametrize(
@@ -62,8 +86,8 @@ def test_what_a_person_has_stopped_gets_the_full_limit(kind, busy):
         (Policy(jobs={"j1": ScopeRule(hang_seconds=600.0)}), 600),
     ],
 )
-@pytest.mark.parametrize("kind", [HANGS["stopped"], PAUSES["recompilation"]])
-def test_a_chosen_limit_holds_as_it_is(policy, limit, kind):
+@pytest.mark.parametrize("kind", [HANGS["loader"], PAUSES["recompilation"]])
+def test_a_sites_limit_holds_as_it_is(policy, limit, kind):
     assert training(policy).pause(kind, 700) == limit
 
 
@@ -72,7 +96,7 @@ def test_a_jobs_own_limit_holds_also_if_it_equals_the_default():
     job.attempt = 2
     job.send("job", 2, limits={"train_s": 600})
     job.train(20)
-    assert job.pause(HANGS["stopped"], 700) == 600
+    assert job.pause(HANGS["loop"], 700) == 600
 
 
 def test_a_pause_like_one_that_ended_is_no_news_also_after_restarts():
@@ -83,37 +107,44 @@ def test_a_pause_like_one_that_ended_is_no_news_also_after_restarts():
     job.pause(HANGS["stopped"], 700)
     job.restart_witness()
     job.train(13)
-    assert job.pause(HANGS["loader"], 700) == 600
-    assert [vote.response for vote in job.votes] == ["restart"]
+    assert job.pause(HANGS["loader"], 500) is None and not job.votes
 
 
-def test_a_stopped_rank_is_reported_in_a_regular_pause_too():
+def test_a_stopped_rank_is_ended_in_a_regular_pause_too():
     job = training()
     for _ in range(3):
         job.pause(HANGS["sleep"], 40)
         job.train(10)
     assert job.pause(HANGS["loader"], 400) is None and not job.votes
     job.train(10)
-    assert job.pause(HANGS["stopped"], 700) == pytest.approx(75, abs=3)
+    assert job.pause(HANGS["stopped"], 700) < 40
 
 
-def test_work_needs_no_alert_and_the_limit_follows_its_end():
+@pytest.mark.parametrize(
+    ("kind", "is_reported"),
+    [
+        (PauseKind(PAUSES["save"].samples[:1]), False),
+        (PAUSES["recompilation"], False),
+        (PauseKind((("cpu", "m.py:8:forward", "torch/_dynamo/eval_frame.py:9:_fn"),)), True),
+    ],
+    ids=["writes", "compiles", "spins under activation checkpointing"],
+)
+def test_work_needs_no_alert_and_a_spinning_host_is_no_work(kind, is_reported):
     job = training()
-    assert job.pause(PauseKind(PAUSES["save"].samples[:1]), 200) is None and not job.votes
-    assert 540 < job.pause(HANGS["deadlock"], 700) <= 600
+    assert job.pause(kind, 200) is None and bool(job.votes) == is_reported
 
 
-def test_old_answers_cause_no_early_restart(monkeypatch):
+def test_old_answers_are_no_proof(monkeypatch):
     job = training()
-    job.pause(HANGS["stopped"], 50)
+    job.pause(HANGS["stopped"], 26)
     monkeypatch.setattr(job, "_answer", lambda *_: None)
-    assert job.pause(HANGS["stopped"], 700) == 550
+    assert job.pause(HANGS["stopped"], 2000) is None
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_healthy_job_gets_no_restart_and_at_most_one_alert_for_a_kind(seed):
+def test_a_healthy_job_gets_no_restart(seed):
     counts = play_healthy_job(seed)
-    assert all(counts[name, "alerts"] <= 1 and not counts[name, "restarts"] for name in PAUSES)
+    assert not any(counts[name, "restarts"] for name in PAUSES)
 
 
 def test_an_incident_records_that_its_job_has_continued():
@@ -154,55 +185,3 @@ def test_a_job_without_steps_is_judged_by_its_gpus(busy_seconds, idle, has_fault
 def test_no_policy_acts_on_idle_gpus(response):
     with pytest.raises(ValueError, match="only notifies"):
         Policy(faults={"job.gpus_idle": FaultRule(response=response)})
-
-
-class InOrder(tuple):
-    """Samples that are found one after the other; the last one lasts."""
-
-    looks = 0
-
-    def __getitem__(self, _index):
-        self.looks += 1
-        return super().__getitem__(min(self.looks, len(self)) - 1)
-
-
-def test_a_long_save_may_wait_for_its_storage_when_the_limit_is_reached():
-    writes, *_, waits = PAUSES["save"].samples
-    assert training().pause(PauseKind(InOrder([writes] * 8 + [waits])), 800) is None
-
-
-def test_a_pause_is_known_by_where_its_rank_has_waited_for_its_gpu_before_it_worked():
-    computes, _, waits, *_ = PAUSES["evaluation"].samples
-    job = training()
-    job.pause(PauseKind(InOrder([waits, waits, computes])), 80)
-    assert job.votes
-    job.train(7)
-    job.pause(PauseKind((waits,)), 40)
-    assert not job.votes
-
-
-@pytest.mark.parametrize(
-    ("calls", "is_reported"),
-    [
-        ("threading.py:3:wait concurrent/futures/_base.py:4:result", (False, False)),
-        ("selectors.py:3:poll asyncio/runners.py:4:run", (False, False)),
-        ("subprocess.py:3:waitpid", (False, False)),
-        ("site-packages/any/client.py:3:get", (False, False)),
-        ("threading.py:3:acquire threading.py:4:join", (False, False)),
-        ("threading.py:3:wait queue.py:4:get", (True, True)),
-        ("/job/train.py:9:acquire", (True, True)),
-        ("/job/train.py:9:flock", (False, True)),
-    ],
-)
-@pytest.mark.parametrize("is_in_step", [False, True])
-def test_a_wait_after_work_is_reported_only_if_it_awaits_no_more(calls, is_reported, is_in_step):
-    frames = [os.path.join("/usr/lib/python3.15", call) for call in calls.split()]
-    samples = [PAUSES["save"].samples[0]] * 3 + [("idle", *frames, "/job/train.py:9:main")]
-    job = training()
-    assert job.pause(PauseKind(InOrder(samples), is_in_step=is_in_step), 150) is None
-    assert bool(job.votes) == is_reported[is_in_step]
-
-
-def test_an_idle_wait_after_a_long_save_has_the_full_limit_from_the_last_write():
-    samples = [PAUSES["save"].samples[0]] * 12 + [*HANGS["loader"].samples]
-    assert 1000 < training().pause(PauseKind(InOrder(samples)), 1800) < 1200

@@ -48,7 +48,7 @@ def test_a_stopped_process_is_named() -> None:
     cluster.run(32)
     (change,) = cluster.changes("confirmed")
     assert (change.fault, change.subject.rank, change.subject.node) == ("job.hang", 2, "n3")
-    assert "rank 2 is stopped" in change.explanation and "600 s" in change.explanation
+    assert "rank 2 is stopped" in change.explanation
     (snapshot,) = (action for action in cluster.actions() if action.action == "snapshot")
     assert snapshot.target.ranks == (0, 1, 3), "the others do not wait for its shard"
 

@@ -32,13 +32,7 @@ def slurm(name: str) -> Check:
         (slurm("KillWait"), 30, 2, "early"),
         (slurm("SlurmdTimeout"), 300, 10, "early"),
         (lambda value: order.site_warnings(replace(SITE, suspect_seconds=value)), 4, 2, "early"),
-        (lambda value: order.collective_warnings(SITE, "nccl", value), 600, 100, "early"),
-        (
-            lambda value: order.collective_warnings(replace(SITE, acts=False), "nccl", value),
-            600,
-            7200,
-            "late",
-        ),
+        (lambda value: order.collective_warnings(SITE, "nccl", value), 600, 20, "early"),
     ],
 )
 def test_proposed_value_ends_the_warning(check: Check, usual: int, wrong: int, when: str) -> None:

@@ -331,7 +331,7 @@ def test_names_the_idle_gpu_among_waiting_ones() -> None:
     assert (
         incident["subject"]["rank"] == 5
         and incident["culprit"] == "gpu"
-        and incident["response"] == "restart"
+        and incident["response"] == "page"  # its host may save or evaluate
     )
 
 

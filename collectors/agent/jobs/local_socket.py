@@ -72,7 +72,7 @@ MOUNTS_BYTES_MAX = 1 << 19
 SHARED_FOLDERS_MAX = 128
 #: What is kept of one stack.
 STACK_LINES_MAX = 110
-STACK_LINE_BYTES_MAX = 700
+STACK_LINE_BYTES_MAX = 4000
 
 #: Kinds that a rank may send: those about its job. No user can fake a GPU fault through the socket.
 RANK_KINDS = frozenset(
@@ -220,6 +220,7 @@ class Connection:
         self.job = ""  # the key of a launcher's
         #: What a connection for stacks has sent since the last request.
         self.stack_lines: list[str] = []
+        self.hang_seconds: int | None = None
         self._buffer = bytearray()
         self._rate = _event_bucket()
         self._limits = server.limits_of(self.uid)
@@ -333,6 +334,7 @@ class Connection:
             )
             self.rank = self._checked(rank)
         self.role = "stack"
+        self.hang_seconds = hello.hang_seconds
 
     def _on_launcher_hello(self, hello: LauncherHello) -> None:
         self.role = "launcher"

@@ -49,12 +49,7 @@ class StackSampler:
         #: Job -> the counters of its ranks after their last answer; None: they are being read.
         self._counters: dict[str, dict[int, TreeCounters] | None] = {}
 
-    def sample(
-        self,
-        ranks: Iterable[ConnectedRank],
-        connections: Iterable[Connection],
-        risk_steps: int | None = None,
-    ) -> None:
+    def sample(self, ranks: Iterable[ConnectedRank], connections: Iterable[Connection]) -> None:
         """Ask the running ranks of one job. Those without a connection for stacks are left out."""
         by_process = {
             (connection.pid, connection.uid): connection
@@ -72,7 +67,7 @@ class StackSampler:
         for connection in asked.values():
             connection.stack_lines.clear()
             connection.reply(encode(StackRequest()))
-        found: SignalData = {"observed_s": self._loop.clock.monotonic(), "risk_steps": risk_steps}
+        found: SignalData = {"observed_s": self._loop.clock.monotonic()}
         if (before := self._counters.get(job, {})) is not None:
             self._counters.pop(job, None)
             for oldest in list(self._counters)[:-JOBS_MAX]:
@@ -116,6 +111,8 @@ class StackSampler:
             {rank.rank: connection.stack_lines for rank, connection in asked.items()}
         )
         data |= found
+        if (seconds := asked[first].hang_seconds) is not None:
+            data["hang_s"] = seconds
         if first.base is None:
             data["attempt"] = first.attempt
         if first.launch:

@@ -18,6 +18,8 @@ BYTES_A_SECOND_MIN: Final = 256 << 10
 CPU_SHARE_MIN: Final = 0.1
 #: A shorter interval shows nothing, seconds.
 INTERVAL_SECONDS_MIN: Final = 1.5
+#: Mapped files, libaio and io_uring bypass the first two.
+_IO_COUNTERS: Final = ("rchar", "wchar", "read_bytes", "write_bytes")
 _TICKS: Final = os.sysconf("SC_CLK_TCK")
 
 
@@ -59,7 +61,7 @@ def read_trees(pids: Collection[int], now: float, proc: str = "/proc") -> dict[i
             members += children.pop(pid, ())
             io = _numbers(f"{proc}/{pid}/io")
             tree.cpu_seconds += sum(map(int, stats[pid][11:15])) / _TICKS  # with ended children
-            tree.io_bytes[pid] = sum(io.get(name, 0) for name in ("rchar", "wchar", "read_bytes"))
+            tree.io_bytes[pid] = sum(io.get(name, 0) for name in _IO_COUNTERS)
             try:
                 tree.tcp_bytes |= traffic.of(pid)
             except OSError:

@@ -18,7 +18,7 @@ def job_limit(state: JobState, phase: str, default: float) -> float:
 def phase_limit(
     state: JobState, phase: str, policy: Policy, *, in_first_steps: bool = False
 ) -> float:
-    """Return the seconds without progress in a phase after which the site restarts the job.
+    """Return the seconds without progress in a phase after which a job counts as hung.
 
     Args:
         in_first_steps: the attempt has not finished its `FIRST_STEPS`. They may compile, and so
@@ -36,9 +36,13 @@ def phase_limit(
     return limit
 
 
-def has_own_limit(state: JobState, phase: str, policy: Policy) -> bool:
-    """Return whether the site or the job has chosen the limit of a phase."""
+def chosen_limit(state: JobState, phase: str, policy: Policy, *, has_owners: bool) -> bool:
+    """Return whether the limit of a phase ends a job: the site or the job has set it.
+
+    Args:
+        has_owners: the job's owner has set a limit, which replaces those for all jobs.
+    """
     own = policy.jobs.get(state.name)
     if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
         return True
-    return f"{phase}_s" in state.limits or policy.is_set(_limit_key(phase))
+    return f"{phase}_s" in state.limits or (policy.is_set(_limit_key(phase)) and not has_owners)

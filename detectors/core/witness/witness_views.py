@@ -77,18 +77,19 @@ class WitnessViews(Rule):
         return [self._view(now)]
 
     def _stop_of(self, state: JobState, now: float) -> JobStop | None:
-        hangs = state.key in self._hangs.suspected
+        hangs = self._hangs.is_suspected(state)
         stuck_t = self.stuck.stuck_since(state, now)
         stop = job_stop(state, hangs=hangs, stuck_t=stuck_t, policy=self.policy, now=now)
         if stop is not None and stop.kind == "quiet" and self._silence.is_unseen(state, now):
             return replace(stop, is_unseen=True)
-        limit = self._hangs.stall_limits.get(state.key)
-        if stop is not None and stop.kind in ("quiet", "hang") and limit and limit.reason:
+        known = self._hangs.jobs.get(state.key)
+        limit = known.limit if known else None
+        if stop is not None and stop.kind in ("quiet", "hang") and known and limit:
             return replace(
                 stop,
-                limit_seconds=round(limit.seconds),
+                limit_seconds=round(limit.seconds) if limit.ground else 0.0,
                 limit_reason=limit.reason,
-                is_expected=limit.is_expected,
+                is_expected=known.is_expected,
             )
         return stop
 

@@ -18,6 +18,7 @@ from outrider.parsers.dumps.stacks import (
     StackDump,
     Thread,
 )
+from outrider.parsers.dumps.stalls import OUTLIER_PART, odd_ranks
 from outrider.signals import Subject
 
 
@@ -136,10 +137,6 @@ def _read_kernel(section: KernelSection) -> KernelReport:
     return report
 
 
-#: The odd ones are at most this share of the processes (or all on one node).
-OUTLIER_SHARE: Final = 0.26
-
-
 @dataclass(frozen=True, slots=True)
 class RankState:
     """One rank's process, and what it does."""
@@ -221,20 +218,12 @@ def _outlier_ranks(
     ranks: list[RankState], waiting: list[RankState], others: list[RankState]
 ) -> list[RankState]:
     """Return the few that do something else than the many, or that wait at another location."""
-    share = max(1, int(len(ranks) * OUTLIER_SHARE))
-    if (
-        others
-        and len(waiting) > len(others)
-        and (len(others) <= share or len({state.node for state in others}) == 1)
-    ):
-        return others
-    if len(waiting) < len(ranks) * 0.5:
-        kinds = Counter(state.activity for state in ranks)
-        common, count = kinds.most_common(1)[0]
-        rest = [state for state in ranks if state.activity != common]
-        return rest if rest and count > len(rest) and len(rest) <= share else []
     if others:
-        return []
+        # Beside ranks in a collective, one that waits for its GPU is late too.
+        kinds = {at: state.activity.replace("gpu", "driver") for at, state in enumerate(ranks)}
+        is_one_node = len(waiting) > len(others) and len({state.node for state in others}) == 1
+        return others if is_one_node else [ranks[at] for at in odd_ranks(kinds, (), len(ranks))]
+    share = max(1, int(len(ranks) * OUTLIER_PART))
     by_location: dict[str, list[RankState]] = defaultdict(list)
     for rank_state in waiting:
         by_location[signature(rank_state.process)].append(rank_state)
@@ -382,7 +371,7 @@ def analyze_stacks(
         storage = []  # the server answers again, and no rank is blocked any more
     gpu = [state for state in ranks if _is_in_driver(state, kernel)]
     if gpu and (
-        len(gpu) <= max(1, len(ranks) * OUTLIER_SHARE) or len({state.node for state in gpu}) == 1
+        len(gpu) <= max(1, len(ranks) * OUTLIER_PART) or len({state.node for state in gpu}) == 1
     ):
         return [_driver(gpu, kernel, context)]
     waiting = [state for state in ranks if state.activity == "collective"]
@@ -557,7 +546,7 @@ def _together(
     if (
         missing
         and len(waiting) > len(ranks) * 0.6
-        and len(missing) <= max(1, len(context.ranks) * OUTLIER_SHARE)
+        and len(missing) <= max(1, len(context.ranks) * OUTLIER_PART)
     ):
         return [_missing(missing, lines, context)]
     if len(waiting) == len(ranks):

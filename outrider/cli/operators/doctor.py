@@ -337,10 +337,7 @@ def check_timeouts(checked: CheckedNode) -> Iterator[CheckResult]:
         warnings += timeout_order.collective_warnings(site, "nccl", timeout_order.NCCL_SECONDS)
     yield from (CheckResult("time-outs", "warn", text) for text in warnings)
     if not warnings:
-        text = (
-            f"a silent node is lost after {site.lost_seconds:g} s, a job hangs after "
-            f"{site.hang_seconds:g} s; no known time-out fires before"
-        )
+        text = f"a silent node is lost after {site.lost_seconds:g} s; no time-out fires before"
         yield CheckResult("time-outs", "ok", text)
 
 

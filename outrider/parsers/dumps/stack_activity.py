@@ -61,7 +61,7 @@ _RULES: Final[tuple[tuple[Activity, re.Pattern[str], re.Pattern[str]], ...]] = t
             r"_next_data|_get_data|_try_get_data|fetch|_next_index|get_batch|next_batch|"
             r"__next__|read_shard|_load_sample|"
             r"iter_shard|__getitem__|decode|tokenize|prefetch",
-            r"dataloader|data_loader|dataset|/data/|^data|webdataset|streaming|mosaic|"
+            r"dataloader|data_loader|dataset|utils/data/|^data|webdataset|streaming|mosaic|"
             r"torchdata|parquet|pyarrow|tokeniz|datapipe|"
             r"mmap_dataset|indexed_dataset|loader",
         ),

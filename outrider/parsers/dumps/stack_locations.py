@@ -1,9 +1,9 @@
 """Group the ranks of a stalled job by the code location that their stacks show."""
 
+import contextlib
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import takewhile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -11,18 +11,14 @@ import msgspec
 from outrider.parsers.dumps.stack_activity import thread_activity
 from outrider.parsers.dumps.stacks import Frame, Thread, read_frames
 from outrider.protocol.device_position import DevicePosition, read_position
-from outrider.signals import DevicesAt, SignalData, StackLocation
+from outrider.signals import DevicesAt, RankWaits, SignalData, StackLocation
 
 #: Frames of the user's own code that are shown below the innermost frame.
 OWN_FRAMES: Final = 2
 FRAME_CHARS_MAX: Final = 120
 _LIBRARY: Final = re.compile(r"/torch/|/outrider/(?:sdk|launcher)/|-packages/|/lib/python3|^<")
-#: These do nothing but what their caller asks for.
-_TRANSPARENT: Final = re.compile(r"/torch/|/outrider/|/(?:threading|queue)\.py$|^<")
 #: DDP's all-reduce is awaited within the backward pass.
 _BACKWARD: Final = re.compile(r"/torch/autograd/")
-#: Activities in which a rank may be waiting for the others.
-WAITING: Final = frozenset({"collective", "gpu", "backward"})
 
 
 def stacks_data(stacks: Mapping[int, Sequence[str]]) -> SignalData:
@@ -34,24 +30,41 @@ def stacks_data(stacks: Mapping[int, Sequence[str]]) -> SignalData:
     devices = [
         DevicesAt(ranks=tuple(group), **position._asdict()) for position, group in ranks.items()
     ]
-    data = {"places": msgspec.to_builtins(group_by_location(stacks))}
-    return data | {"devices": msgspec.to_builtins(devices)} if devices else data
+    waits = [found for rank, lines in sorted(stacks.items()) for found in _waits(rank, lines)]
+    places = group_by_location(stacks, {found.rank: found for found in waits})
+    data = {"places": places, "devices": devices, "waits": waits}
+    return {name: msgspec.to_builtins(found) for name, found in data.items() if found}
 
 
-def group_by_location(stacks: Mapping[int, Iterable[str]]) -> list[StackLocation]:
+def _waits(rank: int, lines: Iterable[str]) -> Iterator[RankWaits]:
+    for line in lines:
+        if line.startswith("{"):
+            with contextlib.suppress(msgspec.DecodeError):
+                yield msgspec.structs.replace(msgspec.json.decode(line, type=RankWaits), rank=rank)
+                return
+
+
+def group_by_location(
+    stacks: Mapping[int, Iterable[str]], waits: Mapping[int, RankWaits] = frozendict()
+) -> list[StackLocation]:
     """Return the stack locations of ranks.
 
     Args:
         stacks: rank -> the lines of its training thread in faulthandler's form; none: no answer.
     """
-    ranks: dict[tuple[str, tuple[str, ...], bool], list[int]] = defaultdict(list)
+    ranks: dict[tuple[str, tuple[str, ...]], list[int]] = defaultdict(list)
     for rank, lines in sorted(stacks.items()):
         frames = read_frames(lines)
-        calls = [frame for frame, _ in frames]
-        ranks[activity_of(calls), _shown(frames), _is_in_library(calls)].append(rank)
+        activity = activity_of([frame for frame, _ in frames])
+        if (known := waits.get(rank)) is not None:
+            # Compiled and checkpointed code also runs below the compiler's frames.
+            activity = "compile" if known.compiles else activity.replace("compile", "compute")
+            if known.is_pending and frames and frames[0][0].function == "wait":
+                activity = activity if is_library(frames[0][0]) else "collective"  # `Work.wait`
+        ranks[activity, _shown(frames)].append(rank)
     return [
-        StackLocation(ranks=tuple(group), activity=activity, frames=shown, in_library=in_library)
-        for (activity, shown, in_library), group in ranks.items()
+        StackLocation(ranks=tuple(group), activity=activity, frames=shown)
+        for (activity, shown), group in ranks.items()
     ]
 
 
@@ -70,13 +83,6 @@ def activity_of(frames: list[Frame]) -> str:
 def is_library(frame: Frame) -> bool:
     """Return whether a frame is outside the user's own code."""
     return _LIBRARY.search(frame.file) is not None
-
-
-def _is_in_library(frames: list[Frame]) -> bool:
-    return any(
-        frame.function == "join" or not _TRANSPARENT.search(frame.file)
-        for frame in takewhile(is_library, frames)
-    )
 
 
 def _shown(frames: list[tuple[Frame, int]]) -> tuple[str, ...]:

@@ -74,6 +74,7 @@ class StackHello:
     """The first line of a rank's second connection, on which it then sends only stacks.
 
     A rank that has attached leaves all fields out, because the agent knows its process.
+    `hang_seconds`: the limit that its owner has set; 0: off.
     """
 
     hello: str = "stack"
@@ -81,6 +82,7 @@ class StackHello:
     launch: _Launch = ""
     attempt: _OptionalCount = None
     rank: _OptionalCount = None
+    hang_seconds: _OptionalCount = None
 
 
 @dataclass(frozen=True, kw_only=True)

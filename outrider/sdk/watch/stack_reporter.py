@@ -5,13 +5,15 @@ device. It cannot run while C code keeps the GIL. Then the agent sends `SIGNAL`,
 writes the stack to the same connection. The signal comes second because reading the frames of a
 thread that executes Python is not safe without the GIL.
 
-The device's position is sent after the stack, because a driver that hangs would delay it.
+Its waits and its device's position are sent after the stack: a driver that hangs would delay them.
 """
 
 import contextlib
+import dataclasses
 import dis
 import faulthandler
 import itertools
+import json
 import os
 import select
 import signal
@@ -20,10 +22,11 @@ import sys
 from types import FrameType
 from typing import Final
 
+from outrider.base.rank_environment import hang_timeout
 from outrider.base.system.safe_paths import check_listener
 from outrider.base.system.threads import checked_thread
 from outrider.protocol.local_socket.rank import StackHello, encode
-from outrider.sdk.watch.compute_timer import device_position
+from outrider.sdk.watch.rank_waits import WaitReader, awaited_worker
 
 #: A process without a handler ignores it.
 SIGNAL: Final = signal.SIGURG
@@ -40,9 +43,11 @@ class StackReporter:
         path: the agent's socket.
         training_thread: its identifier.
         hello: the first line of the connection.
+        number: the signal for a stack.
     """
 
-    def __init__(self, path: str, training_thread: int, hello: StackHello) -> None:
+    def __init__(self, path: str, training_thread: int, hello: StackHello, number: int) -> None:
+        self._number = number
         self.thread = checked_thread("stack", self.run)
         self._hello = encode(hello)
         self.path = path
@@ -55,23 +60,27 @@ class StackReporter:
             check_listener(connection)
             connection.sendall(self._hello)
             connection.setblocking(False)  # a signal handler must never wait for the agent
-            is_ours = not _has_handler(SIGNAL)
+            is_ours = not _has_handler(self._number)
             if is_ours:
-                faulthandler.register(SIGNAL, connection.fileno(), all_threads=False)
+                faulthandler.register(self._number, connection.fileno(), all_threads=False)
             try:
                 self._answer(connection)
             finally:
                 if is_ours:
-                    faulthandler.unregister(SIGNAL)
+                    faulthandler.unregister(self._number)
 
     def _answer(self, connection: socket.socket) -> None:
         requests = select.poll()
         requests.register(connection, select.POLLIN)
+        waits = WaitReader()
         while requests.poll() and connection.recv(4096):
             text = format_stack(sys._current_frames().get(self.training_thread))
             with contextlib.suppress(BlockingIOError):
                 connection.send(text.encode("utf-8", "replace"))
-                if (position := device_position()) is not None:
+                with contextlib.suppress(Exception):  # another version of torch
+                    connection.send(json.dumps(waits.read()).encode() + b"\n")
+                timer = sys.modules.get("outrider.sdk.watch.compute_timer")
+                if timer and (position := timer.device_position()) is not None:
                     connection.send(position.line().encode())
 
 
@@ -79,12 +88,13 @@ class StackReporter:
 _reporters: dict[str, StackReporter] = {}
 
 
-def report_stacks(path: str, training_thread: int, hello: StackHello) -> None:
+def report_stacks(path: str, training_thread: int, hello: StackHello, number: int = SIGNAL) -> None:
     """Answer the requests of the agent at `path` from now on; one thread serves the process."""
     if (reporter := _reporters.get(path)) and reporter.thread.is_alive():
         reporter.training_thread = training_thread
         return
-    reporter = _reporters[path] = StackReporter(path, training_thread, hello)
+    hello = dataclasses.replace(hello, hang_seconds=hang_timeout(os.environ))
+    reporter = _reporters[path] = StackReporter(path, training_thread, hello, number)
     # It may start before the script, and would get the signals that the script blocks.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
@@ -98,18 +108,17 @@ def format_stack(frame: FrameType | None) -> str:
     """Return a stack in faulthandler's form. No source file is read: its mount may hang.
 
     A function without a frame, such as `Tensor.item` or `time.sleep`, is added as the innermost
-    one, with the file and line of its call.
+    one, with the file and line of its call. A loader's worker continues the stack that awaits it.
     """
-    calls: list[tuple[FrameType, str]] = []
+    calls: list[tuple[str, int, str]] = []
+    with contextlib.suppress(Exception):  # another loader, or its process cannot be read
+        calls += awaited_worker(frame)[: _FRAMES_MAX // 2]
     if frame is not None and (callee := _callee(frame)):
-        calls.append((frame, callee))
+        calls.append((frame.f_code.co_filename, frame.f_lineno or 0, callee))
     while frame is not None and len(calls) < _FRAMES_MAX:
-        calls.append((frame, frame.f_code.co_name))
+        calls.append((frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
         frame = frame.f_back
-    return "".join(
-        f'  File "{caller.f_code.co_filename}", line {caller.f_lineno or 0} in {function}\n'
-        for caller, function in calls
-    )
+    return "".join(f'  File "{file}", line {line} in {name}\n' for file, line, name in calls)
 
 
 def _callee(frame: FrameType) -> str:

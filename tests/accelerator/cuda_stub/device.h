@@ -3,6 +3,7 @@
 #pragma once
 #include <cuda_runtime_api.h>
 #include <dlfcn.h>
+#include <sched.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -104,7 +105,7 @@ struct Access {
   template <class Condition> void wait_until(Condition condition) {
     while (!condition()) {
       lock.unlock();
-      usleep(200);
+      sched_yield();  // CUDA's default wait spins
       lock.lock();
       advance();
     }

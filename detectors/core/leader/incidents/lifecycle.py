@@ -169,7 +169,6 @@ class IncidentLifecycle:
                 return []
             if vote is not None:
                 incident.details.paused_s = vote.details.paused_s
-                incident.details.restart_cost_s = vote.details.restart_cost_s
             return self.store.close(incident, State.RESOLVED, vote.reason if vote else "", now)
         if vote is not None and tally.outcome in (VoteOutcome.SUSPECTED, VoteOutcome.CONFIRMED):
             incident.votes.update(tally.votes)

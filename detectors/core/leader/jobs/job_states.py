@@ -268,7 +268,7 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
 
 def _is_slower_than_its_starts(facts: JobFacts, stop: JobStop) -> bool:
     """Return whether a job has made no progress for several times as long as it takes to start."""
-    if facts.start_seconds is None or stop.is_unseen or stop.limit_seconds:
+    if facts.start_seconds is None or stop.is_unseen or stop.limit_reason:
         return False
     usual_seconds = max(facts.start_seconds, stop.step_seconds)
     return stop.seconds > max(SLOW_START_SECONDS, pause_seconds(facts.policy, usual_seconds))
@@ -731,8 +731,11 @@ def _is_down(facts: JobFacts) -> JobAssessment | None:
         return None
     if facts.is_stalled:
         limit_t = facts.since + facts.phase_seconds
+        if facts.stop is not None and facts.stop.limit_reason and not facts.stop.limit_seconds:
+            why = f"It is left running: {facts.stop.limit_reason}"
+            return JobAssessment(Lifecycle.STALLED, "waiting", why, facts.advice)
         if facts.now < limit_t + TEARDOWN_SECONDS:
-            why = "Outrider waits for the limit of its phase before a restart: it may only be slow"
+            why = "Outrider waits with a restart: it may only be slow"
             if facts.stop is not None and facts.stop.limit_reason:
                 why = (
                     f"It is restarted after {facts.phase_seconds:.0f} s: {facts.stop.limit_reason}"
@@ -902,6 +905,8 @@ def _needs_person(facts: JobFacts, found: JobAssessment, is_overdue: bool) -> bo
     rule = facts.policy.faults.get(OUTAGE_FAULT)
     if rule is not None and rule.response in ("ignore", "watch"):
         return False  # the site wants no pages for outages
+    if found.state is Lifecycle.STALLED and facts.stop and found.until is None:
+        return facts.now >= facts.since + facts.phase_seconds  # no limit will end it
     if found.reason_code in (RESTARTING, "suspended") or found.state is Lifecycle.STALLED:
         return is_overdue
     may_be_slow = facts.is_stalled and found.reason_code == "observe" and facts.wanted is None

@@ -4,11 +4,18 @@ from collections.abc import Collection
 from typing import Final
 
 from detectors.core.cluster.engine_memory import KnownPause, KnownPauses
-from detectors.core.rules.analysis.stalls import SITES_MAX
+from outrider.parsers.dumps.stalls import SITES_MAX, Stall
 
 #: Runs that are remembered, and kinds of pauses for each. The one seen longest ago goes first.
 RUNS_MAX: Final = 16384
 KINDS_MAX: Final = 8
+
+
+def sites_of(stall: Stall) -> set[str]:
+    """Return what tells a kind of stall from others: its stacks, and the calls that lead there."""
+    callers = (caller for site in stall.sites for caller in site.split(" < ")[1:])
+    own = {*stall.sites, *(caller for caller in callers if not caller.startswith("<module>"))}
+    return set() if stall.stopped_ranks() else own
 
 
 class PauseBook:

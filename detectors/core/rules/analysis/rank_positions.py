@@ -5,13 +5,13 @@ wait for others. So the ranks are queried twice. A job whose records differ the 
 working; only identical records show where a GPU has stopped.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from math import inf
 
 from detectors.core.rules.analysis.collective_waits import Groups, Head, head_of_chain
 from detectors.core.rules.analysis.device_positions import STILL_SECONDS, DevicePositions
+from outrider.parsers.dumps.stalls import WAITING, locations, name_ranks, odd_ranks
 from outrider.signals import GroupRecord, StackLocation
 
 #: Records come one by one; this long after the newest one no more are awaited.
@@ -19,14 +19,6 @@ SETTLE_SECONDS = 3.0
 #: A rank without a record is suspected only if this share of the others has one: the record may be
 #: missing, not the rank.
 ENOUGH = 0.5
-#: At most this part of a job's ranks can be the odd ones.
-OUTLIER_PART = 0.25
-#: Activities in which a rank waits for others or for its device.
-WAITING = frozenset({"collective", "gpu", "backward"})
-#: Activities that may be work, or a wait for room in the device's queue.
-UNCLEAR = frozenset({"compute", "unknown"})
-#: Stack locations, and runs of ranks at one location, that are named.
-PLACES_SHOWN, RUNS_SHOWN = 4, 4
 #: Processes that are kept of RAS's answers.
 BEHIND_MAX = 256
 
@@ -69,6 +61,8 @@ class RankPositions:
         self._stacks: dict[int, tuple[float, StackLocation]] = {}
         self._lagging: dict[object, LaggingRanks] = {}
         self.devices = DevicePositions()
+        #: The ranks whose own answers show an unfinished operation.
+        self.pending: set[int] = set()
         self._since_t = -inf
         self._arrived_t = -inf
         #: The result of `head`, until a record changes.
@@ -81,6 +75,7 @@ class RankPositions:
             self._records = {k: v for k, v in self._records.items() if v.observed_t >= progress_t}
             self._stacks = {k: v for k, v in self._stacks.items() if v[0] >= progress_t}
             self._lagging = {k: v for k, v in self._lagging.items() if v.observed_t >= progress_t}
+            self.pending.clear()
             self.devices.forget_before(progress_t)
             self._head.clear()
 
@@ -151,7 +146,7 @@ class RankPositions:
         pending = record is not None and any(
             position.is_pending for position in record.groups.values()
         )
-        return pending or self.activity(rank) in WAITING
+        return pending or rank in self.pending or self.activity(rank) in WAITING
 
     # --- stacks ---
 
@@ -174,33 +169,12 @@ class RankPositions:
         """Return the few ranks whose stacks show work of their own while most others wait."""
         if self.is_moving():
             return []
-        others = {
-            rank: stack.activity
-            for rank, (_, stack) in sorted(self._stacks.items())
-            if stack.activity not in WAITING
-        }
-        clear = [rank for rank, activity in others.items() if activity not in UNCLEAR]
-        outliers = clear or [rank for rank in others if not self.is_waiting(rank)]
-        is_few = len(outliers) <= max(1, OUTLIER_PART * size)
-        return outliers if is_few and len(self._stacks) - len(outliers) >= ENOUGH * size else []
+        activities = {rank: stack.activity for rank, (_, stack) in self._stacks.items()}
+        return odd_ranks(activities, set(filter(self.is_waiting, activities)), size)
 
     def locations(self, first: Collection[int]) -> list[tuple[int, str]]:
-        """Return stack locations as text, each with one of its ranks.
-
-        Those of the ranks `first` lead, then come the rarest ones, and the commonest is last.
-        """
-        ranks: dict[tuple[str, ...], list[int]] = defaultdict(list)
-        for rank, (_, stack) in sorted(self._stacks.items()):
-            ranks[stack.frames].append(rank)
-        leading = set(first)
-        order = sorted(
-            ranks.items(), key=lambda item: (leading.isdisjoint(item[1]), len(item[1]), item[1])
-        )
-        shown = order if len(order) <= PLACES_SHOWN else [*order[: PLACES_SHOWN - 1], order[-1]]
-        return [
-            (stack_ranks[0], f"{name_ranks(stack_ranks)}: {' < '.join(frames) or 'no answer'}")
-            for frames, stack_ranks in shown
-        ]
+        """Return stack locations as text, each with one of its ranks; those of `first` lead."""
+        return locations({rank: stack.frames for rank, (_, stack) in self._stacks.items()}, first)
 
     # --- RAS ---
 
@@ -216,20 +190,6 @@ class RankPositions:
         """
         last = [entry for entry in self._lagging.values() if not entry.waits]
         return last[0] if len(last) == 1 and not self.is_moving() else None
-
-
-def name_ranks(ranks: Collection[int]) -> str:
-    """Return `rank 3`, or `7 ranks (0-2, 4-7)`."""
-    runs: list[list[int]] = []
-    for rank in sorted(ranks):
-        if runs and runs[-1][1] == rank - 1:
-            runs[-1][1] = rank
-        else:
-            runs.append([rank, rank])
-    names = [str(low) if low == high else f"{low}-{high}" for low, high in runs[:RUNS_SHOWN]]
-    if len(ranks) == 1:
-        return f"rank {names[0]}"
-    return f"{len(ranks)} ranks ({', '.join(names)}{', ..' if len(runs) > RUNS_SHOWN else ''})"
 
 
 def _absent_text(ranks: Collection[int]) -> str:

@@ -1,22 +1,21 @@
-"""Detect a hung job from its phase, its usual step time and its ranks' progress in collectives.
+"""Detect a stalled job from its phase, its usual step time and its ranks' progress in collectives.
 
-Any counter that advances is progress. During training the step time is known, so a stall is noticed
-after a few steps. That alone only pages an operator and triggers a copy of the state, because
-healthy steps reach 3.4 times the median. A restart requires its limit (`hang_limits`) or a second
-layer: collectives that time out, or two flight records that show a GPU has stopped. A host
-that the others wait for is named but is not a second layer, because it may be writing a checkpoint.
+Any counter that advances is progress. A stall is reported after a few usual steps, and its state is
+copied. A restart requires its limit (`outrider.parsers.dumps.stalls`, or one that the site has set)
+or a second layer: collectives that time out, or two flight records that show a GPU has stopped.
 Observations from before the job's last progress are ignored: the ranks have advanced since.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 
 from detectors.core.cluster.engine_memory import EngineMemory
 from detectors.core.cluster.job_state import STEP_TIME_WINDOW, JobState, observed_t
-from detectors.core.cluster.phase_limits import phase_limit
+from detectors.core.cluster.phase_limits import chosen_limit, phase_limit
 from detectors.core.rules.analysis.collective_waits import timeout_record
 from detectors.core.rules.analysis.ended_ranks import early_ends
+from detectors.core.rules.analysis.pauses import PauseBook, sites_of
 from detectors.core.rules.analysis.rank_positions import LaggingRanks, RankPositions
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.jobs.hang_culprits import (
@@ -25,15 +24,14 @@ from detectors.core.rules.jobs.hang_culprits import (
     IdleGpuFinder,
     is_loading,
 )
-from detectors.core.rules.jobs.hang_limits import CONFIRM_SECONDS, HangLimit, HangLimits
 from outrider.incidents import (
     CopyRequest,
     Evidence,
     VoteDetails,
     confirmation,
     short_hash,
-    vote_key,
 )
+from outrider.parsers.dumps.stalls import FRESH_SECONDS, HangLimit, Stall, hang_limit
 from outrider.signals import (
     CollectiveErrorPayload,
     CollectiveTimeoutPayload,
@@ -50,13 +48,17 @@ from outrider.signals import (
 AGAIN_SECONDS = 5.0
 #: While a node of the job is suspected its verdict is awaited, until this long after its limits.
 NODE_FIRST_MARGIN_SECONDS = 10.0
+#: A shorter delay of a step is no pause, seconds.
+PAUSE_SECONDS_MIN = 2.0
 #: Time-outs that are kept as evidence for one job.
 TIMEOUTS_MAX = 8
 #: The ranks are first asked where they are this long before a stall is reported, so that the report
 #: has two answers; but not before half of the time has passed.
 ASK_AHEAD_SECONDS = 12.0
 #: Times between further requests; the last one is repeated.
-ASK_AGAIN_SECONDS = (5.0, 15.0, 25.0, 60.0)
+ASK_AGAIN_SECONDS = (5.0, 15.0, 25.0, 40.0)
+#: The same while answers may be about to prove a hang, and how long before a limit they are asked.
+CONFIRM_SECONDS = 5.0
 #: A job counts as suspended for this long after its scheduler has reported it; then it is asked
 #: again.
 SUSPENSION_SECONDS = 30.0
@@ -95,6 +97,38 @@ class _Suspension:
     moved_at_ran_seconds: float
 
 
+@dataclass(slots=True)
+class JobStall:
+    """What a witness has on the stalls of one attempt.
+
+    Attributes:
+        stall, positions: the ranks' answers and records since its last progress.
+        limit: None unless it is stalled; `is_expected`: it works, or has paused like this before.
+        text: the stall in words, once the other rules were told of it.
+        fault: what it is suspected of; empty: nothing.
+        outlier_gpu: its odd GPU: until the job moves, older readings hold.
+        timeouts: of its collectives, each with the time when it was observed.
+        stuck: rank -> state of its process, a key of `STUCK_STATES`.
+        unseen_t: `hang_clock_start_t` when its steps last could not be seen.
+        step, step_t: its last step before the present one.
+    """
+
+    stall: Stall = field(default_factory=lambda: Stall(-inf))
+    positions: RankPositions = field(default_factory=RankPositions)
+    limit: HangLimit | None = None
+    is_expected: bool = False
+    text: str = ""
+    fault: str = ""
+    outlier_gpu: tuple[Subject, str] | None = None
+    requests: _Requests | None = None
+    suspension: _Suspension | None = None
+    timeouts: list[tuple[float, Evidence]] = field(default_factory=list)
+    stuck: dict[int, str] = field(default_factory=dict)
+    unseen_t: float | None = None
+    step: int = -1
+    step_t: float = inf
+
+
 class HangRule(Rule):
     """Judge the progress of jobs for one witness.
 
@@ -115,30 +149,21 @@ class HangRule(Rule):
     ) -> None:
         super().__init__(context)
         self._is_unseen = is_unseen
-        #: Jobs whose steps could not be seen when they were last judged -> `hang_clock_start_t`.
-        self._unseen: dict[str, float] = {}
         self._node_suspected = node_suspected
         self._find_outlier_gpu = idle_gpu
         self._request = request
-        #: Jobs that hang: name -> in words; and the fault they are suspected of.
-        self.suspected: dict[str, str] = {}
-        self._faults: dict[str, str] = {}
-        self._limits = HangLimits(self.policy)
-        #: Stalled job -> its limit; `_unreported`: those without an alert or work -> in words.
-        self.stall_limits: dict[str, HangLimit] = {}
-        self._unreported: dict[str, str] = {}
-        #: The odd GPU of a hung job: until the job moves, older readings hold.
-        self._outlier_gpus: dict[str, tuple[Subject, str]] = {}
-        self._positions: dict[str, RankPositions] = {}
-        self._requests: dict[str, _Requests] = {}
-        self._suspensions: dict[str, _Suspension] = {}
-        #: Job -> time-outs of its collectives, each with the time when it was observed.
-        self._timeouts: dict[str, list[tuple[float, Evidence]]] = {}
-        #: Job -> rank -> state of its process, a key of `STUCK_STATES`.
-        self._stuck: dict[str, dict[int, str]] = {}
+        self._pauses = PauseBook()
+        self.jobs: dict[str, JobStall] = {}
         #: Job -> when it is judged next; one that is absent is judged with the next one.
         self._judge_t: dict[str, float] = {}
         self.wake_at(0.0)
+
+    def _of(self, state: JobState) -> JobStall:
+        return self.jobs.get(state.key) or self.jobs.setdefault(state.key, JobStall())
+
+    def is_suspected(self, state: JobState) -> bool:
+        """Return whether a job is suspected of a hang."""
+        return (known := self.jobs.get(state.key)) is not None and bool(known.fault)
 
     # --- what comes in ---
 
@@ -155,10 +180,23 @@ class HangRule(Rule):
 
     def job_advanced(self, state: JobState, now: float) -> None:
         """Handle a new step; the first ones give the job its step time."""
+        known = self._of(state)
         self._progressed(state, now, "it moves again")
-        self._limits.note_step(state)
+        self._note_pause(state, known)
+        known.step, known.step_t = state.step, state.step_t
         if state.steps_seen <= STEP_TIME_WINDOW + 1:
             self._wake(state)
+
+    def _note_pause(self, state: JobState, known: JobStall) -> None:
+        """Learn from the pause that a step has ended, if there was one."""
+        seconds = state.step_t - known.step_t
+        if seconds > PAUSE_SECONDS_MIN and not state.first_steps_left:
+            usual = state.steps.value or 0.0
+            delay = seconds - usual * (state.step - known.step)
+            if delay > max(PAUSE_SECONDS_MIN, (self.policy.hang_steps - 1) * usual):
+                is_own = known.stall.progress_t >= known.step_t
+                sites = sites_of(known.stall) if is_own else ()
+                self._pauses.note_end(state.run, sites, known.step, seconds)
 
     def phase_reported(self, state: JobState, now: float) -> None:
         """Handle a phase, which has its own limit."""
@@ -170,17 +208,17 @@ class HangRule(Rule):
         self._wake(state)
 
     def remember(self, memory: EngineMemory) -> None:
-        memory.pauses.update(self._limits.pauses.runs)
+        memory.pauses.update(self._pauses.runs)
 
     def recall(self, memory: EngineMemory, now: float) -> None:
-        self._limits.pauses.runs.update(memory.pauses)
+        self._pauses.runs.update(memory.pauses)
         self._judge_t.clear()
         self.wake_at(0.0)
 
     def node_returned(self, node: str, now: float) -> None:
         """Restart the time-outs of jobs on a node that sends heartbeats again."""
         for state in self.cluster.jobs_on(node):
-            if state.key not in self.suspected:
+            if not self.is_suspected(state):
                 state.hang_clock_start_t = max(state.hang_clock_start_t, now)
 
     def witness_stalled(self, seconds: float, now: float) -> None:
@@ -189,36 +227,32 @@ class HangRule(Rule):
         Under `--watch`, the job and its witness are suspended together.
         """
         for state in self.cluster.jobs.values():
-            if state.key not in self.suspected and state.hang_clock_start_t < now:
+            if not self.is_suspected(state) and state.hang_clock_start_t < now:
                 state.hang_clock_start_t = min(state.hang_clock_start_t + seconds, now)
 
     def stall_cause_reported(self, now: float) -> None:
         """Report the jobs that hang again: the signal may name their cause."""
-        if self.suspected or self._unreported:
-            self._report_stalls(sorted((self._unreported | self.suspected).items()), now)
+        stalled = [(job, known.text) for job, known in self.jobs.items() if known.text]
+        self._report_stalls(sorted(stalled), now)
 
     def _progressed(self, state: JobState, now: float, how: str) -> None:
         """Retract the suspicion of a job that makes progress again, and drop older evidence."""
-        name = state.key
-        if self.stall_limits.pop(name, None):
-            self._unreported.pop(name, None)
-        if name in self.suspected:
-            key = vote_key(self._faults[name], Subject(job=name), state.incarnation)
-            if (hang := self.suspicions.by_key.get(key)) and name in self._requests:
-                hang.details.paused_s = round(now - self._requests[name].clock_start_t)
-                hang.details.restart_cost_s = self._limits.cost_seconds(state)
+        known = self._of(state)
+        known.limit, known.text = None, ""
+        if known.fault:
+            hang = self.suspicions.find(known.fault, Subject(job=state.key), state.incarnation)
+            if hang and known.requests:
+                hang.details.paused_s = round(now - known.requests.clock_start_t)
             is_ending = state.phase == "end" or "end" in state.rank_phase.values()
             what = "it is ending" if is_ending else how
             self._release(state, now, f"{what} (step {state.step})")
-        if name in self._timeouts:
-            known = self._timeouts.pop(name)
-            if newer := [entry for entry in known if entry[0] >= state.last_progress_t]:
-                self._timeouts[name] = newer
+        if known.timeouts:
+            known.timeouts = [pair for pair in known.timeouts if pair[0] >= state.last_progress_t]
 
     def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
         """Retract the suspicion of a job whose last rank has ended: someone stopped it."""
         state = self.cluster.jobs.get(signal.job or "")
-        if state is None or state.key not in self.suspected:
+        if state is None or not self.is_suspected(state):
             return
         if state.has_no_ranks or state.has_ended_unseen:
             self._release(state, now, "all of its ranks have ended")
@@ -229,7 +263,7 @@ class HangRule(Rule):
         if state is None:
             return
         is_suspended = signal.value == "suspended"
-        last = self._suspensions.get(state.key)
+        last = self._of(state).suspension
         if (
             last is not None
             and last.clock_start_t == state.hang_clock_start_t
@@ -246,33 +280,17 @@ class HangRule(Rule):
         if abs(clock_start_t - state.hang_clock_start_t) < SCHEDULER_CLOCK_SECONDS:
             clock_start_t = state.hang_clock_start_t
         if payload.ran_s is not None:
-            self._suspensions[state.key] = _Suspension(
-                clock_start_t, payload.ran_s - stalled_seconds
-            )
+            self._of(state).suspension = _Suspension(clock_start_t, payload.ran_s - stalled_seconds)
         if clock_start_t > state.hang_clock_start_t:
             state.recalled_hang = False
-            if state.key in self.suspected:
+            if self.is_suspected(state):
                 self._release(state, now, "its scheduler has stopped it")
         state.hang_clock_start_t = clock_start_t
         self._wake(state)
 
     def new_attempt(self, state: JobState, now: float) -> None:
         """Forget what the ranks of the attempt before reported."""
-        self._limits.end_attempt(state)
-        for table in (
-            self.stall_limits,
-            self._unreported,
-            self.suspected,
-            self._faults,
-            self._outlier_gpus,
-            self._positions,
-            self._requests,
-            self._suspensions,
-            self._timeouts,
-            self._stuck,
-            self._unseen,
-        ):
-            table.pop(state.key, None)
+        self.jobs.pop(state.key, None)
         self._wake(state)
 
     def job_forgotten(self, state: JobState, now: float) -> None:
@@ -301,10 +319,10 @@ class HangRule(Rule):
             self._record_lagging_rank(state, signal, payload, bool(payload.waits), now)
             return
         if signal.rank is not None:
-            self._positions_of(state).add_timeout(
+            self._current(state).positions.add_timeout(
                 signal.rank, timeout_record(payload), observed, now
             )
-        known = self._timeouts.setdefault(state.key, [])
+        known = self._of(state).timeouts
         if len(known) < TIMEOUTS_MAX:
             what = payload.op or "a collective"
             seconds = "?" if payload.elapsed_s is None else payload.elapsed_s
@@ -340,8 +358,8 @@ class HangRule(Rule):
             rank = None
         text = signal.text or "NCCL RAS: it has launched less than its peers"
         behind = LaggingRanks(observed_t(signal, payload, now), rank, text, waits)
-        self._positions_of(state).add_behind((payload.peer, signal.process, rank), behind)
-        if state.key in self.suspected:
+        self._current(state).positions.add_behind((payload.peer, signal.process, rank), behind)
+        if self.is_suspected(state):
             self._judge_at(state, now + TOGETHER_SECONDS)  # the answer may name more
 
     def _stacks(self, signal: Signal, payload: StacksPayload, now: float) -> None:
@@ -351,11 +369,13 @@ class HangRule(Rule):
         if state is None or self._is_outdated(state, observed):
             return
         ranks = state.node_ranks.get(signal.node or "", ())
-        positions = self._positions_of(state)
-        positions.add_stacks(payload.places, ranks, observed)
-        positions.devices.add(payload.devices, ranks, observed)
-        self._limits.note_stacks(state, signal.node or "", payload, observed)
-        if state.key in self.stall_limits:
+        known = self._current(state)
+        known.positions.add_stacks(payload.places, ranks, observed)
+        known.positions.devices.add(payload.devices, ranks, observed)
+        known.positions.pending.difference_update(ranks)
+        known.positions.pending.update(waits.rank for waits in payload.waits if waits.is_pending)
+        known.stall.add(payload, ranks, observed)
+        if self.thresholds.is_ongoing:
             self._judge_soon(state, now)
 
     def _flight_record(self, signal: Signal, payload: FlightRecordPayload, now: float) -> None:
@@ -364,8 +384,8 @@ class HangRule(Rule):
         observed = observed_t(signal, payload, now)
         if state is None or signal.rank is None or self._is_outdated(state, observed):
             return
-        self._positions_of(state).add_dump(signal.rank, payload.groups, observed, now)
-        if state.key in self.suspected:
+        self._current(state).positions.add_dump(signal.rank, payload.groups, observed, now)
+        if self.is_suspected(state):
             self._judge_soon(state, now)
 
     def _judge_soon(self, state: JobState, now: float) -> None:
@@ -381,12 +401,12 @@ class HangRule(Rule):
         state = self.cluster.jobs.get(signal.job or "")
         if state is None or signal.rank is None or not 0 <= signal.rank < state.size:
             return
-        stuck = self._stuck.setdefault(state.key, {})
+        stuck = self._of(state).stuck
         if payload.event in STUCK_STATES:
             stuck[signal.rank] = payload.event
         else:
             stuck.pop(signal.rank, None)
-        if state.key in self.suspected:
+        if self.is_suspected(state):
             self._judge_soon(state, now)
 
     def _is_outdated(self, state: JobState, observed: float) -> bool:
@@ -396,16 +416,16 @@ class HangRule(Rule):
         self.cluster.count("older than the job's progress")
         return True
 
-    def _positions_of(self, state: JobState) -> RankPositions:
-        """Return what is known of a job's ranks since its last progress.
+    def _current(self, state: JobState) -> JobStall:
+        """Return a job's record, with only what is known of its ranks since its last progress.
 
         The rest is sorted out here and not at each step, which must not cost time for each rank.
         """
-        positions = self._positions.get(state.key)
-        if positions is None:
-            positions = self._positions[state.key] = RankPositions()
-        positions.forget_before(state.last_progress_t)
-        return positions
+        known = self._of(state)
+        known.positions.forget_before(state.last_progress_t)
+        if known.stall.progress_t != state.last_progress_t:
+            known.stall = Stall(state.last_progress_t, owner_seconds=known.stall.owner_seconds)
+        return known
 
     # --- time ---
 
@@ -471,77 +491,93 @@ class HangRule(Rule):
 
     def _judge(self, state: JobState, now: float) -> str | None:
         """Judge a job; return the text of its stall if that is new."""
-        if state.has_ended_unseen and not self._timeouts.get(state.key):
+        known = self._current(state)
+        if state.has_ended_unseen and not known.timeouts:
             return None
         if self.thresholds.is_ongoing and self._is_unseen(state, now):
-            self._unseen[state.key] = state.hang_clock_start_t
+            known.unseen_t = state.hang_clock_start_t
             self._judge_at(state, now + 1.0)
             return None
-        if (
-            self._unseen.pop(state.key, None) == state.hang_clock_start_t
-            and state.key not in self.suspected
-        ):
+        if known.unseen_t == state.hang_clock_start_t and not known.fault:
             state.hang_clock_start_t = max(state.hang_clock_start_t, now)
+        known.unseen_t = None
         soft, hard = self.limits(state)
-        if soft is None and self._timeouts.get(state.key):
+        if soft is None and known.timeouts:
             # Its own watchdog has reported a hang: no step time is needed.
             soft = min(hard, self.policy.hang_seconds_min)
+        if hard == inf:
+            return None
         # Times are compared as sums, the very numbers that the deadline was set for.
-        soft_t = state.hang_clock_start_t + (hard if soft is None else soft)
-        hard_t = state.hang_clock_start_t + hard
-        for when in (soft_t, hard_t):
+        start_t = state.hang_clock_start_t
+        limit = self._limit(state, known, hard)
+        limit_t = start_t + limit.seconds
+        report_t = start_t + (hard if soft is None else soft)
+        for when in (report_t, limit_t - CONFIRM_SECONDS, limit_t):
             if when > now:
                 self._judge_at(state, when)
-        if state.hang_clock_start_t > now:
+        if start_t > now:
             # Suspended: progress after its resume brings the deadlines forward.
             self._judge_at(state, now + 1.0)
         if self.thresholds.is_ongoing:
-            self._ask_ranks(
-                state, max(soft_t - ASK_AHEAD_SECONDS, (state.hang_clock_start_t + soft_t) / 2), now
-            )
-        if now < soft_t:
+            seconds = min(report_t - start_t, self.policy.hang_seconds_min)
+            is_urgent = limit.seen_t < inf and limit_t - FRESH_SECONDS <= now < limit_t + 60.0
+            if known.requests and (is_urgent or known.stall.may_prove(state.size)):
+                known.requests.next_t = min(
+                    known.requests.next_t, known.requests.last_t + CONFIRM_SECONDS
+                )
+            self._ask_ranks(state, start_t + max(seconds - ASK_AHEAD_SECONDS, seconds / 2), now)
+        is_over = limit.is_reached(start_t, now)
+        if now < report_t and not is_over:
             return None
         if self._awaits_node_verdict(state, now):
             # Also past the limit: a restart now would start the job on the silent node again.
             self._judge_at(state, now + 1.0)
             return None
         phase = state.phase or ("train" if state.stepping else "init")
-        idle_seconds = now - state.hang_clock_start_t
-        text = f"{state.name} has made no progress in {phase} for {idle_seconds:.0f} s"
+        text = f"{state.name} has made no progress in {phase} for {now - start_t:.0f} s"
         if state.steps.value is not None:
             text += f" (its usual step takes {state.steps.value:.2f} s)"
         if phase == "train" or (phase == "end" and state.unfinished):
             text += early_ends(state)
-        is_new = state.key not in self.suspected and state.key not in self._unreported
-        limit = HangLimit(hard)
-        if soft is not None and self.thresholds.is_ongoing:
-            limit = self._limits.limit(state, self._positions_of(state), soft, hard, now)
-        self.stall_limits[state.key] = limit
-        limit_t = state.hang_clock_start_t + limit.seconds
-        if not limit.is_confirmed and (asked := self._requests.get(state.key)):
-            if asked.last_t < limit_t - 2 * CONFIRM_SECONDS + 1:
-                asked.next_t = min(asked.next_t, limit_t - CONFIRM_SECONDS)
-            self._ask_ranks(state, now, now)
-        is_over = now >= (limit_t if limit.is_confirmed else hard_t)
-        self._suspect(state, phase, text, is_over, now)
-        self._judge_at(state, min(now + AGAIN_SECONDS, limit_t if limit_t > now else inf))
-        self._unreported.pop(state.key, None)
-        if state.key not in self.suspected:
-            if limit.is_working:
-                return None
-            self._unreported[state.key] = text  # it still confirms a faulty part
-        return text if is_new else None
+        is_working = known.stall.is_working(now) or known.positions.is_moving()
+        is_known = self._pauses.like(state.run, sites_of(known.stall), state.step) is not None
+        known.limit = limit
+        known.is_expected = (
+            (is_working or is_known)
+            and now < start_t + max(hard, self.policy.checkpoint_seconds * is_working)
+            and bool(known.stall.ranks)
+            and not known.stall.stopped_ranks()
+        )
+        is_new = not known.text
+        self._suspect(state, known, phase, text, is_over, now)
+        self._judge_at(state, now + AGAIN_SECONDS)
+        if not known.fault:  # it still confirms a faulty part, unless it works
+            known.text = "" if is_working else text
+        return text if is_new and known.text else None
+
+    def _limit(self, state: JobState, known: JobStall, hard: float) -> HangLimit:
+        """Return the limit of a stall. A finished record has only that of its phase."""
+        if not self.thresholds.is_ongoing:
+            return HangLimit(hard, "", "chosen")
+        phase = state.phase or ("train" if state.stepping else "init")
+        stall = known.stall
+        is_training = state.stepping and phase in ("train", "data")
+        limit = hang_limit(stall, state.size, state.hang_clock_start_t, is_training=is_training)
+        if chosen_limit(state, phase, self.policy, has_owners=stall.owner_seconds is not None):
+            return min(limit, HangLimit(hard, "the site or the job has set that limit", "chosen"))
+        return limit
 
     def _ask_ranks(self, state: JobState, first_t: float, now: float) -> None:
         """From `first_t` on, ask the ranks of a stalled job where they are."""
         if now < first_t:
             self._judge_at(state, first_t)
             return
-        asked = self._requests.get(state.key)
+        known = self._of(state)
+        asked = known.requests
         start_t = state.hang_clock_start_t
         if asked is None or (asked.step, asked.clock_start_t) != (state.step, start_t):
             in_step = asked.in_step if asked is not None and asked.step == state.step else 0
-            asked = self._requests[state.key] = _Requests(state.step, start_t, in_step)
+            asked = known.requests = _Requests(state.step, start_t, in_step)
         if now >= asked.next_t:
             if state.failed_t is not None or self._awaits_node_verdict(state, now):
                 return  # the cause is known
@@ -566,48 +602,41 @@ class HangRule(Rule):
         return bool(ages) and min(ages) < longest + NODE_FIRST_MARGIN_SECONDS
 
     def _suspect(
-        self, state: JobState, phase: str, text: str, past_limit: bool, now: float
+        self, state: JobState, known: JobStall, phase: str, text: str, past_limit: bool, now: float
     ) -> None:
-        positions = self._positions_of(state)
+        positions, limit = known.positions, known.limit or HangLimit()
         # While records still come in, half of them name the wrong rank: a restart waits these few
         # seconds for the right one.
         settled_t = positions.settled_t(state.size)
         if now < settled_t:
             self._judge_at(state, settled_t)
-        outlier = self._find_outlier_gpu(
-            state.node_ranks, state.last_progress_t, now
-        ) or self._outlier_gpus.get(state.key)
+        outlier = self._find_outlier_gpu(state.node_ranks, state.last_progress_t, now)
         if outlier is not None and outlier[0].job == state.key:
-            self._outlier_gpus[state.key] = outlier
-        stuck = dict.fromkeys(self._limits.stopped_ranks(state), "process_stopped")
-        stuck |= self._stuck.get(state.key, {})
-        culprits = Culprits(
-            self.cluster, state, positions, stuck, self._outlier_gpus.get(state.key), now
-        )
+            known.outlier_gpu = outlier
+        stuck = dict.fromkeys(known.stall.stopped_ranks(), "process_stopped") | known.stuck
+        culprits = Culprits(self.cluster, state, positions, stuck, known.outlier_gpu, now)
+        text += f"; it is restarted, because {limit.reason}" if limit.reason and past_limit else ""
         charge = culprits.charge(phase, text, has_records=now >= settled_t)
-        timeouts = [piece for _, piece in self._timeouts.get(state.key, ())]
+        timeouts = [piece for _, piece in known.timeouts]
         since = f"no progress since step {state.step}"
         pieces = (confirmation(now, "step", Subject(job=state.key), since), *timeouts)
-        limit = self.stall_limits[state.key]
-        if limit.reason or (not past_limit and self.thresholds.is_ongoing):
-            because = f", because {limit.reason}" if limit.reason else ""
-            charge.text += f"; the limit for a restart is {limit.seconds:.0f} s{because}"
         # A rank that waits for data has its phase's own limit.
         second_layer = (
             charge.fault != "job.dataloader_stall"
             and (bool(timeouts) or charge.is_certain)
             and now >= settled_t
         )
-        before = self._faults.get(state.key)
-        if before is None and limit.is_expected and not (past_limit or second_layer):
+        before = known.fault
+        if not before and known.is_expected and not (past_limit or second_layer):
             return
-        if before is not None and before != charge.fault:
+        if limit.reason and not (past_limit or second_layer):
+            charge.text += f"; {limit.text()}; `outrider restart` ends it now"
+        if before and before != charge.fault:
             self.suspicions.retract_subject(
                 before, Subject(job=state.key), now, f"it is {charge.fault}", state.incarnation
             )
         stopped = sorted(rank for rank in stuck if stuck[rank] == "process_stopped")
-        self._faults[state.key] = charge.fault
-        self.suspected[state.key] = charge.text
+        known.fault, known.text = charge.fault, charge.text
         self.suspicions.suspect(
             charge.fault,
             charge.subject,
@@ -629,11 +658,9 @@ class HangRule(Rule):
 
     def _release(self, state: JobState, now: float, reason: str) -> None:
         """Retract the suspicion of a job."""
-        self.suspected.pop(state.key)
-        fault = self._faults.pop(state.key)
-        self._outlier_gpus.pop(state.key, None)
-        self._timeouts.pop(state.key, None)
-        self._positions.pop(state.key, None)
+        known = self._of(state)
+        fault, known.fault, known.text = known.fault, "", ""
+        known.outlier_gpu, known.timeouts, known.positions = None, [], RankPositions()
         self.suspicions.retract_subject(
             fault, Subject(job=state.key), now, reason, state.incarnation
         )

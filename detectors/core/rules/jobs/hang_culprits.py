@@ -16,14 +16,9 @@ from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.state import ClusterState
 from detectors.core.rules.analysis.collective_waits import Head
 from detectors.core.rules.analysis.device_positions import LastDevices
-from detectors.core.rules.analysis.rank_positions import (
-    ENOUGH,
-    OUTLIER_PART,
-    WAITING,
-    RankPositions,
-    name_ranks,
-)
+from detectors.core.rules.analysis.rank_positions import ENOUGH, RankPositions
 from outrider.incidents import Evidence, confirmation
+from outrider.parsers.dumps.stalls import OUTLIER_PART, WAITING, name_ranks
 from outrider.signals import Subject
 
 #: At most this part of a job's ranks waits for data while the others wait for them; where more do,
@@ -184,7 +179,6 @@ class Culprits:
         charge.text += f"; rank {gpu.rank} is {text}"
         charge.pieces.append(confirmation(self.now, "gpu_state", gpu, text))
         charge.culprit = self._host_culprit([] if gpu.rank is None else [gpu.rank], "gpu")
-        charge.is_certain = charge.culprit == "gpu"
 
     def _last_devices(self) -> LastDevices | None:
         """Return the devices that are behind, if they are few or those of one node."""

@@ -1,0 +1,108 @@
+"""Follow the stalls of a job for its coordinator. Pure; times are the coordinator's seconds."""
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from outrider.parsers.dumps.stalls import (
+    FRESH_SECONDS,
+    PROOF_SECONDS,
+    HangLimit,
+    Stall,
+    hang_limit,
+    name_ranks,
+)
+from outrider.signals import StacksPayload
+
+#: A stall is logged once it is this many times as long as the longest one that has ended.
+PAUSE_FACTOR: Final = 4.0
+#: Nodes date the same step this far apart, seconds.
+SAME_STEP_SECONDS: Final = 5.0
+#: A site that restarts jobs judges by the same rule, and gets this long to be first, seconds.
+SITE_LEAD_SECONDS: Final = 15.0
+
+
+class JobStalls:
+    """The present stall of one attempt after another.
+
+    Args:
+        owner_seconds: the owner's limit; 0: off; None: not set.
+    """
+
+    def __init__(self, owner_seconds: int | None, log: Callable[[str], None]) -> None:
+        self._owner_seconds = owner_seconds
+        self._log = log
+        self._stall: Stall | None = None
+        self._step_t = 0.0
+        self._has_stepped = False
+        self._heard_t = -inf
+        self._is_news = False
+        self._longest_seconds = 0.0
+        self._logged: set[str] = set()
+        self._limit = HangLimit()
+        self._reached_t = inf
+
+    def add(self, sample: StacksPayload, ranks: range, now: float) -> None:
+        """Add the answers of a node with these ranks."""
+        if self._stall is None:
+            self._stall = Stall(self._step_t, owner_seconds=self._owner_seconds)
+        self._stall.add(sample, ranks, now)
+        self._heard_t = now
+        self._is_news = True
+
+    def on_step(self, step_t: float) -> None:
+        """Note the time of a node's last step, which may end the stall."""
+        if step_t > self._step_t + SAME_STEP_SECONDS * (self._stall is not None):
+            if self._has_stepped:
+                self._longest_seconds = max(self._longest_seconds, step_t - self._step_t)
+            self.begin(step_t)
+            self._has_stepped = True
+
+    def begin(self, now: float) -> None:
+        """Count from now on: an attempt begins."""
+        self._step_t = now
+        self._stall = None
+        self._has_stepped = False
+        self._limit = HangLimit()
+        self._reached_t = inf
+        self._logged.clear()
+
+    def interrupted_work(self) -> str:
+        """Return what a restart would cut short between two steps; empty: nothing is known."""
+        if self._stall is None or not (ranks := self._stall.ranks_between_steps()):
+            return ""
+        return f"{name_ranks(ranks)} in {' < '.join(self._stall.ranks[ranks[0]].place.frames)}"
+
+    def reached_limit(self, size: int, now: float, *, site_acts: bool) -> HangLimit | None:
+        """Log a long stall once; return its limit if the job is to be ended now."""
+        stall = self._stall
+        if stall is None or now > self._heard_t + FRESH_SECONDS:
+            return None
+        if self._is_news:
+            self._is_news = False
+            is_marked = any(rank.waits.is_marked for rank in stall.ranks.values())
+            is_training = self._has_stepped and not is_marked
+            self._limit = hang_limit(
+                stall, size, stall.progress_t, is_training=is_training, is_awake=True
+            )
+            is_long = now - stall.progress_t >= max(
+                PROOF_SECONDS, PAUSE_FACTOR * self._longest_seconds
+            )
+            if is_training and is_long and not (stall.is_working(now) or site_acts):
+                self.log_once("stall", f"{self.describe(size, now)}; {self._limit.text()}")
+        if not self._limit.is_reached(stall.progress_t, now):
+            self._reached_t = inf
+            return None
+        self._reached_t = min(self._reached_t, now)
+        return self._limit if now >= self._reached_t + SITE_LEAD_SECONDS * site_acts else None
+
+    def describe(self, size: int, now: float) -> str:
+        """Return for how long the job has made no step, and where its ranks are."""
+        assert self._stall is not None
+        return f"no step for {now - self._stall.progress_t:.0f} s: {self._stall.describe(size)}"
+
+    def log_once(self, topic: str, text: str) -> None:
+        """Log one line on a topic for each stall."""
+        if topic not in self._logged:
+            self._logged.add(topic)
+            self._log(text)

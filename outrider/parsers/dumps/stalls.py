@@ -1,0 +1,265 @@
+"""Judge a stalled job by its ranks' answers: whom the others wait for, and when it is ended.
+
+Witnesses, launchers and `outrider inspect` share these rules. No clock and no I/O. Only proof and
+limits that someone has chosen end a job; docs/explanation/hangs.md gives the reasons.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Container, Mapping
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final, Literal, NamedTuple
+
+from outrider.signals import RankWaits, StackLocation, StacksPayload
+
+#: Activities in which a rank waits for others or for its device.
+WAITING: Final = frozenset({"collective", "gpu", "backward"})
+#: Activities that may be work, or a wait for room in the device's queue.
+UNCLEAR: Final = frozenset({"compute", "unknown"})
+#: At most this part of a job's ranks can be the odd ones.
+OUTLIER_PART: Final = 0.25
+#: Stack locations, and runs of ranks at one location, that are named.
+PLACES_SHOWN: Final = 4
+RUNS_SHOWN: Final = 4
+SITES_MAX: Final = 32
+#: Proof needs so long a stall, seconds. InfiniBand retries as long with NCCL's defaults.
+PROOF_SECONDS: Final = 29.5
+#: A rank must have been seen stopped for this long, and an answer counts for this long, seconds.
+STOPPED_SECONDS: Final = 7.0
+FRESH_SECONDS: Final = 15.0
+#: A job is ended this long before its watchdog would end it, seconds.
+WATCHDOG_MARGIN_SECONDS: Final = 8.0
+#: Least owner's limit for a start, a compilation or a marked phase, seconds.
+UNUSUAL_PHASE_SECONDS: Final = 3600.0
+#: Work counts for this long, seconds: single samples also find a working rank in a wait.
+WORK_SECONDS: Final = 200.0
+
+
+class HangLimit(NamedTuple):
+    """How long a stall may last, and why. `seen_t`: when the answers behind it were made."""
+
+    seconds: float = inf
+    reason: str = "nothing shows that it cannot continue"
+    ground: Literal["", "proof", "watchdog", "chosen"] = ""
+    seen_t: float = inf
+
+    def is_reached(self, start_t: float, now: float) -> bool:
+        """Return whether a job that has been stalled since `start_t` is to be ended now."""
+        return start_t + self.seconds <= now <= self.seen_t + FRESH_SECONDS
+
+    def text(self) -> str:
+        """Return what will happen."""
+        what = f"restarted after {self.seconds:.0f} s" if self.ground else "left running"
+        what += " at the latest" if self.ground == "watchdog" else ""
+        return f"it is {what}, because {self.reason}"
+
+
+@dataclass(slots=True)
+class _Rank:
+    """A rank's newest answer, made at `t`.
+
+    Attributes:
+        use: a `ProcessUse`, and `use_t` since when it has shown that.
+        free_t: when it was last seen outside a wait for its peers.
+    """
+
+    t: float
+    place: StackLocation
+    use: str
+    use_t: float
+    waits: RankWaits
+    free_t: float
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it waits in an operation. A posted receive alone stops no work on a GPU."""
+        has_collective = any(call.number for call in self.waits.pending)
+        return self.place.activity in (WAITING if has_collective else ("collective",))
+
+
+@dataclass(slots=True)
+class Stall:
+    """What a job's ranks have answered since its last progress.
+
+    Attributes:
+        owner_seconds: the owner's limit; 0: off; None: not set.
+        sites: the stacks at which ranks were found that wait for no peer.
+        work_t: when a rank last read, wrote or compiled, or its collectives advanced.
+    """
+
+    progress_t: float
+    ranks: dict[int, _Rank] = field(default_factory=dict)
+    owner_seconds: float | None = None
+    sites: set[str] = field(default_factory=set)
+    work_t: float = -inf
+    compile_t: float = -inf
+
+    def add(self, sample: StacksPayload, of: Container[int], t: float) -> None:
+        """Add a node's answer. `of`: its ranks."""
+        began_t = t - sample.uses_s
+        uses = {rank: use for use, ranks in sample.uses.items() for rank in ranks}
+        answers = {waits.rank: waits for waits in sample.waits}
+        self.owner_seconds = self.owner_seconds if sample.hang_s is None else sample.hang_s
+        for place in sample.places:
+            if place.activity not in WAITING and place.frames and len(self.sites) < SITES_MAX:
+                self.sites.add(" < ".join(place.frames))
+            for number in filter(of.__contains__, place.ranks):
+                use = uses.get(number, "") if began_t >= self.progress_t else ""
+                waits = answers.get(number) or RankWaits(rank=number)
+                before = self.ranks.get(number)
+                use_t = before.use_t if before and before.use == use else began_t
+                free_t = before.free_t if before else self.progress_t
+                free_t = free_t if place.activity in WAITING else t
+                self.ranks[number] = _Rank(t, place, use, use_t, waits, free_t)
+                counts = {before.waits.calls if before else None, waits.calls} - {None}
+                if waits.compiles or use == "io" or len(counts) > 1:
+                    self.work_t = t
+                self.compile_t = t if waits.compiles else self.compile_t
+
+    def is_working(self, now: float) -> bool:
+        """Return whether its ranks have lately done something that a hung job does not."""
+        return now < self.work_t + WORK_SECONDS and not self.stopped_ranks()
+
+    def stopped_ranks(self) -> list[int]:
+        """Return the ranks that a signal has stopped."""
+        return sorted(number for number, rank in self.ranks.items() if rank.use == "stopped")
+
+    def ranks_between_steps(self) -> list[int]:
+        """Return the ranks that do work of their own after a step, such as an upload."""
+        return sorted(
+            number
+            for number, rank in self.ranks.items()
+            if rank.waits.is_between and not rank.waits.is_pending
+            if rank.place.activity not in (*WAITING, "data")
+        )
+
+    def describe(self, size: int) -> str:
+        """Return whom the others wait for, and where the ranks are."""
+        activities = {number: rank.place.activity for number, rank in self.ranks.items()}
+        pending = {number for number, rank in self.ranks.items() if rank.waits.is_pending}
+        odd = self.stopped_ranks() or odd_ranks(activities, pending, size)
+        places = {number: rank.place.frames for number, rank in self.ranks.items()}
+        stacks = "stacks: " + "; ".join(text for _, text in locations(places, odd))
+        return f"the others wait for {name_ranks(odd)}; {stacks}" if 0 < len(odd) < size else stacks
+
+    def deadlock(self, size: int) -> str:
+        """Return the ranks' operations, if all ranks are blocked and none of those can complete."""
+        ranks = self.ranks.values()
+        if len(ranks) < size or not all(rank.waits.pending and rank.is_blocked for rank in ranks):
+            return ""
+        joined: dict[str, Counter[int]] = defaultdict(Counter)
+        ops: dict[tuple[str, int, int], set[str]] = defaultdict(set)
+        callers: dict[str, list[int]] = defaultdict(list)
+        for number, rank in self.ranks.items():
+            for group, newest in rank.waits.joined.items():
+                joined[group][newest] += 1
+            for call in rank.waits.pending:
+                ops[call.group, call.number, call.size].add(call.op)
+            callers[rank.waits.pending[0].op].append(number)
+        for (group, number, members), names in ops.items():
+            if number:
+                count = sum(count for newest, count in joined[group].items() if newest >= number)
+                can_complete = count >= members and len(names) == 1
+            else:
+                can_complete = len(names) >= members
+            if can_complete:
+                return ""
+        rarest = sorted(callers.items(), key=lambda item: len(item[1]))[:PLACES_SHOWN]
+        return ", ".join(f"{name_ranks(numbers)} in {op}" for op, numbers in rarest)
+
+    def may_prove(self, size: int) -> bool:
+        """Return whether further answers may soon prove a hang."""
+        ranks = self.ranks.values()
+        all_wait = all(rank.waits.is_pending and rank.place.activity in WAITING for rank in ranks)
+        is_open = any(rank.waits.still_s < PROOF_SECONDS for rank in ranks)
+        stopped = (rank for rank in ranks if rank.use == "stopped")
+        return (all_wait and is_open and len(ranks) >= size) or any(
+            rank.t - rank.use_t < STOPPED_SECONDS for rank in stopped
+        )
+
+
+def hang_limit(
+    stall: Stall, size: int, start_t: float, *, is_training: bool, is_awake: bool = False
+) -> HangLimit:
+    """Return the limit of a stall that began at `start_t`, but for limits that a site has set.
+
+    Args:
+        is_training: the attempt has made a step, and is in no phase that its script has marked.
+        is_awake: the caller would have been suspended together with the job.
+    """
+    limits = [HangLimit()]
+    if stall.owner_seconds == 0:
+        return HangLimit(reason="its owner has turned the limit off")
+    if (seconds := stall.owner_seconds) is not None:
+        seconds += max(0.0, stall.compile_t - start_t)
+        seconds = seconds if is_training else max(seconds, UNUSUAL_PHASE_SECONDS)
+        limits.append(HangLimit(seconds, "its owner has set that limit", "chosen"))
+    ranks = stall.ranks.values()
+    if any(rank.use == "traced" or rank.place.activity == "debugger" for rank in ranks):
+        return min([HangLimit(reason="a debugger is attached"), *limits[1:]])
+    stopped = stall.stopped_ranks()
+    if stopped and (len(stopped) < size or (is_awake and size == 1)):
+        first = min((stall.ranks[number] for number in stopped), key=lambda rank: rank.use_t)
+        if first.t >= first.use_t + STOPPED_SECONDS:
+            reason = f"{name_ranks(stopped)} {'is' if len(stopped) == 1 else 'are'} stopped"
+            limits.append(HangLimit(PROOF_SECONDS, reason, "proof", first.t))
+    is_still = all(rank.waits.still_s >= PROOF_SECONDS for rank in ranks)
+    if is_still and (calls := stall.deadlock(size)):
+        reason = f"its ranks wait for each other: {calls}"
+        limits.append(HangLimit(PROOF_SECONDS, reason, "proof", min(rank.t for rank in ranks)))
+    for rank in ranks:
+        if (timeout := rank.waits.timeout_s) and rank.place.activity in WAITING:
+            waited_t = max(rank.free_t, rank.t - rank.waits.still_s)
+            seconds = waited_t - start_t + timeout - min(WATCHDOG_MARGIN_SECONDS, timeout / 10)
+            reason = f"its process group would time out after {timeout:g} s"
+            limits.append(HangLimit(seconds, reason, "watchdog", rank.t))
+    return min(limits)
+
+
+def odd_ranks(activities: Mapping[int, str], pending: Container[int], size: int) -> list[int]:
+    """Return the few ranks that do something of their own while most others wait.
+
+    Args:
+        activities: of the ranks that were asked.
+        pending: the ranks with an unfinished collective. Their hosts may spin anywhere.
+    """
+    others = {rank: what for rank, what in sorted(activities.items()) if what not in WAITING}
+    clear = [rank for rank, what in others.items() if what not in UNCLEAR]
+    odd = clear or [rank for rank in others if rank not in pending]
+    is_few = len(odd) <= max(1, OUTLIER_PART * size)
+    return odd if is_few and 2 * (len(activities) - len(odd)) >= size else []
+
+
+def locations(
+    stacks: Mapping[int, tuple[str, ...]], first: Collection[int]
+) -> list[tuple[int, str]]:
+    """Return stack locations as text, each with one of its ranks.
+
+    Those of the ranks `first` lead, then come the rarest ones, and the commonest is last.
+    """
+    ranks: dict[tuple[str, ...], list[int]] = defaultdict(list)
+    for rank, frames in sorted(stacks.items()):
+        ranks[frames].append(rank)
+    leading = set(first)
+    order = sorted(
+        ranks.items(), key=lambda item: (leading.isdisjoint(item[1]), len(item[1]), item[1])
+    )
+    shown = order if len(order) <= PLACES_SHOWN else [*order[: PLACES_SHOWN - 1], order[-1]]
+    return [
+        (stack_ranks[0], f"{name_ranks(stack_ranks)}: {' < '.join(frames) or 'no answer'}")
+        for frames, stack_ranks in shown
+    ]
+
+
+def name_ranks(ranks: Collection[int]) -> str:
+    """Return `rank 3`, or `7 ranks (0-2, 4-7)`."""
+    runs: list[list[int]] = []
+    for rank in sorted(ranks):
+        if runs and runs[-1][1] == rank - 1:
+            runs[-1][1] = rank
+        else:
+            runs.append([rank, rank])
+    names = [str(low) if low == high else f"{low}-{high}" for low, high in runs[:RUNS_SHOWN]]
+    if len(ranks) == 1:
+        return f"rank {names[0]}"
+    return f"{len(ranks)} ranks ({', '.join(names)}{', ..' if len(runs) > RUNS_SHOWN else ''})"

@@ -1,0 +1,107 @@
+"""Read what a stalled rank waits for, from PyTorch's own records. For the stack reporter's thread.
+
+The flight recorder retires an entry when its operation has finished, on the device too
+(`FlightRecorderHook.hpp`). The names are private, so a failure means that nothing is known.
+"""
+
+import json
+import re
+import sys
+import time
+from types import FrameType
+from typing import Any, Final
+
+#: Groups and operations that one answer names. With more, its waits prove nothing.
+CALLS_MAX: Final = 16
+#: Collectives to which all ranks must bring the same sizes.
+_EQUAL_SIZES: Final = ("all_reduce", "broadcast")
+_TRANSFER: Final = re.compile(r"(send|recv) (\d+)(?:->|<-)(\d+)")
+
+
+class WaitReader:
+    """Makes the fields of `outrider.signals.RankWaits`."""
+
+    def __init__(self) -> None:
+        self._calls: int | None = None
+
+    def read(self) -> dict[str, Any]:
+        """Return what is known now."""
+        found: dict[str, Any] = {}
+        if frames := sys.modules.get("torch._dynamo.convert_frame"):
+            found["compiles"] = frames.compile_lock.locked()
+        for run in getattr(sys.modules.get("outrider.sdk.attaching"), "runs", ())[-1:]:
+            found["is_marked"] = not run._progress.training
+            found["is_between"] = run._progress.in_flight is None
+        active = _dumps(only_active=True)
+        states = (state for dump in active for state in dump["pg_status"].values())
+        calls = sum(int(number) for state in states for number in state.values())
+        is_still, self._calls = calls == self._calls, calls
+        pending = [entry for dump in active for entry in dump.get("entries", ())]
+        found |= {"calls": calls, "is_pending": bool(pending)}
+        if pending and is_still:  # the whole record takes tens of milliseconds
+            found |= _pending_calls(_dumps(only_active=False))
+        return found
+
+
+def _dumps(*, only_active: bool) -> list[Any]:
+    """Return the flight record of each backend in use."""
+    c10d = sys.modules.get("torch.distributed.distributed_c10d")
+    if c10d is None:
+        return []
+    configs = ",".join(c10d._world.pg_backend_config.values())
+    names = set(re.findall(r":([\w-]+)", configs))
+    dump = sys.modules["torch"]._C._distributed_c10d._dump_fr_trace_json
+    names |= {"nccl2"} if "nccl" in names else set()
+    return [json.loads(dump(True, only_active, name)) for name in sorted(names)]
+
+
+def _pending_calls(dumps: list[Any]) -> dict[str, Any]:
+    """Return the unfinished operations, and the newest collective of each group."""
+    joined: dict[str, int] = {}
+    pending: dict[str, tuple[str, int, int, str]] = {}
+    timeouts: list[float] = []
+    times: list[int] = []
+    for dump in dumps:
+        members = {
+            name: json.loads(group["ranks"]) or [0] for name, group in dump["pg_config"].items()
+        }
+        for entry in dump.get("entries", ()):
+            ranks = members[entry["process_group"][0]]
+            backend, _, op = entry["profiling_name"].partition(":")
+            group = f"{backend} {entry['process_group'][0][-12:]} {ranks[0]}"
+            times += entry["time_created_ns"], entry["time_discovered_completed_ns"] or 0
+            number, size = entry["collective_seq_id"], len(ranks)
+            if ends := _TRANSFER.fullmatch(op):
+                pair = (ends[2], ends[3]) if ends[1] == "send" else (ends[3], ends[2])
+                group, number, size, op = f"{group} {'>'.join(pair)}", 0, 2, ends[1]
+            elif entry["is_p2p"]:
+                number, size = 0, 0  # its peer is unknown, so it may complete
+            else:
+                joined[group] = number
+            if not entry["retired"]:
+                op += f" {entry['input_sizes']}"[:40] if op in _EQUAL_SIZES else ""
+                pending.setdefault(group, (group, number, size, op))
+                timeouts.append(entry["timeout_ms"] / 1000)
+    if not pending:
+        return {}
+    found = {"still_s": round(time.time() - max(times) / 1e9, 1), "timeout_s": min(timeouts)}
+    if max(len(joined), len(pending)) > CALLS_MAX:
+        return found
+    return found | {"joined": joined, "pending": list(pending.values())}
+
+
+def awaited_worker(frame: FrameType | None) -> list[tuple[str, int, str]]:
+    """Return the frames of the `DataLoader` worker whose batch a thread waits for."""
+    while frame is not None and frame.f_code.co_name != "_next_data":
+        frame = frame.f_back
+    loader = frame.f_locals.get("self") if frame else None
+    if loader is None or not getattr(loader, "_workers", None):
+        return []
+    import _remote_debugging  # reads memory, and stops nothing
+
+    worker = loader._workers[loader._task_info[loader._rcvd_idx][0]]
+    interpreter: Any = _remote_debugging.RemoteUnwinder(worker.pid).get_stack_trace()[0]
+    return [
+        (call.filename, call.location.lineno, call.funcname.rpartition(".")[2])
+        for call in interpreter.threads[0].frame_info
+    ]

@@ -1,0 +1,146 @@
+"""The launchers end a stalled job on proof or at a limit, and only if they will restart it."""
+
+import json
+import subprocess
+import sys
+
+import msgspec
+import pytest
+
+from outrider.base.errors import InputError
+from outrider.base.rank_environment import HANG_TIMEOUT, hang_timeout
+from outrider.launcher.checkpoint_use import CheckpointEvidence
+from outrider.launcher.messages import Checkpoints, Ping
+from outrider.parsers.dumps.stack_locations import stacks_data
+from outrider.parsers.dumps.stalls import Stall
+from outrider.signals import StacksPayload
+from tests.launcher.test_coordinator import SimulatedJob
+
+WAITS = '  File "/x/torch/distributed/distributed_c10d.py", line 8 in barrier'
+UPLOADS = '  File "/job/train.py", line 5 in upload'
+
+
+def stall(job, seconds, use="idle", evidence=CheckpointEvidence.SNAPSHOTS):
+    """Let rank 0 upload and the others wait. Return after how long they were restarted."""
+    began = job.now
+    for tick in range(seconds):
+        job.now += 1
+        idle = job.now - began
+        for number, node in enumerate(job.launchers):
+            waits = json.dumps({"is_pending": True, "still_s": idle, "timeout_s": 600})
+            stacks = {rank: [WAITS, waits] for rank in (2 * number, 2 * number + 1)}
+            stacks |= {} if number else {0: [UPLOADS, '{"is_between": true}']}
+            sample = msgspec.convert(stacks_data(stacks) | {"uses": {use: [0]}}, StacksPayload)
+            ping = Ping(
+                checkpoints=Checkpoints(int(evidence), "last.pt"),
+                stepped=(1, idle),
+                stacks=(1, sample) if tick % 8 == 7 else None,
+            )
+            job.send(node, ping)
+        if job.layout.attempt > 1:
+            return idle
+    return None
+
+
+def running(**plan):
+    job = SimulatedJob(guards_checkpoints=True, **plan)
+    job.wait(20)
+    return job
+
+
+@pytest.mark.parametrize(
+    ("plan", "use", "seconds"),
+    [
+        ({}, "stopped", 30),
+        ({}, "idle", 592),
+        ({}, "traced", None),
+        ({"max_restarts": 0}, "idle", None),
+        ({"hang_seconds": 90}, "idle", 90),
+        ({"hang_seconds": 0}, "stopped", None),
+    ],
+)
+def test_the_limit_of_a_stall(plan, use, seconds):
+    job = running(**plan)
+    assert stall(job, 700, use) == (seconds and pytest.approx(seconds, abs=2))
+    assert "the others wait for rank 0; stacks: rank 0: upload" in " ".join(job.coordinator.log)
+
+
+@pytest.mark.parametrize("use", ["stopped", "idle"])
+def test_a_job_that_would_not_be_restarted_is_not_ended(use):
+    job = running()
+    assert stall(job, 700, use, CheckpointEvidence.WRITES) is None
+    assert job.coordinator.exit_code is None
+    assert sum("left running" in line for line in job.coordinator.log) == 1
+
+
+@pytest.mark.parametrize(
+    ("evidence", "code"), [(CheckpointEvidence.SNAPSHOTS, 1), (CheckpointEvidence.LOOKS_UP, 0)]
+)
+def test_a_job_whose_upload_was_cut_short_does_not_end_with_status_0(evidence, code):
+    job = running(hang_seconds=60)
+    assert stall(job, 100, evidence=evidence)
+    for node in job.launchers:
+        for local_rank in range(2):
+            job.exit(node, 0, local_rank)
+    assert job.coordinator.exit_code == code
+    assert ("rank 0 in upload (job/train.py:5)" in job.coordinator.log[-1]) == bool(code)
+
+
+@pytest.mark.parametrize("text", ["0", "5", "-60", "1e3", "10m", "9" * 5000, "6 0"])
+def test_a_limit_that_is_no_number_of_seconds_is_refused(text):
+    with pytest.raises(InputError, match="must be off, or 30"):
+        hang_timeout({HANG_TIMEOUT: text})
+
+
+RANK = """
+import json, os, sys, threading, time, torch, torch.distributed as dist
+from outrider.sdk.watch.rank_waits import WaitReader
+from outrider.sdk.watch.stack_reporter import format_stack
+
+rank, store, call = int(sys.argv[1]), sys.argv[2], sys.argv[3]
+dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
+x = torch.ones(1)
+dist.all_reduce(x)
+thread = threading.Thread(target=lambda: exec(compile(call, "train.py", "exec")), daemon=True)
+thread.start()
+reader = WaitReader()
+for _ in sys.stdin:
+    stack = format_stack(sys._current_frames()[thread.ident])
+    print(json.dumps([*stack.splitlines(), json.dumps(reader.read())]), flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("calls", "found"),
+    [
+        (("dist.recv(x, 1)", "dist.all_reduce(x)"), "rank 0 in recv, rank 1 in all_reduce [[1]]"),
+        (("dist.recv(x, 1)", "dist.irecv(x, 0).wait()"), "2 ranks (0-1) in recv"),
+        (("work = dist.irecv(x, 1); time.sleep(999)", "dist.barrier()"), ""),
+    ],
+    ids=["a receive and a collective", "two receives", "a posted receive"],
+)
+def test_a_deadlock_is_read_from_the_flight_recorder(tmp_path, calls, found):
+    ranks = [
+        subprocess.Popen(
+            [sys.executable, "-c", RANK, str(rank), tmp_path / "store", call],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            bufsize=0,
+        )
+        for rank, call in enumerate(calls)
+    ]
+    known = Stall(0.0)
+    for _ in range(100_000):
+        for rank in ranks:
+            rank.stdin.write(b"\n")
+        answers = {number: json.loads(rank.stdout.readline()) for number, rank in enumerate(ranks)}
+        known.add(msgspec.convert(stacks_data(answers), StacksPayload), range(2), 1.0)
+        if all(rank.waits.pending for rank in known.ranks.values()) and known.deadlock(2) == found:
+            break
+    for rank in ranks:
+        rank.kill()
+        rank.communicate()
+    assert known.deadlock(2) == found
+    assert {rank.waits.timeout_s for rank in known.ranks.values()} == {1800}
