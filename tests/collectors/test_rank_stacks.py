@@ -21,10 +21,10 @@ import ctypes, os, sys, threading, time
 from outrider.protocol.device_position import DevicePosition
 from outrider.protocol.local_socket.rank import RankHello
 from outrider.sdk.agent_connection import AgentConnection
-from outrider.sdk.watch import stack_reporter
+from outrider.sdk.watch import compute_timer
 
 rank = int(sys.argv[2])
-stack_reporter.device_position = lambda: DevicePosition(7, 4, 30, 3 - rank, rank == 0, True)
+compute_timer.device_position = lambda: DevicePosition(7, 4, 30, 3 - rank, rank == 0, True)
 hello = RankHello(job="j1", slot=rank, rank=rank, world=4)
 agent = AgentConnection(
     sys.argv[1], hello=lambda: hello, reconnect_seconds=0.05, on_files=lambda files: None
@@ -47,10 +47,13 @@ def waits():
 #: Each of the agent's two waits lasts until the ranks that can answer have done so.
 AWAITS_ANSWERS = """
 from collectors.agent.jobs import rank_stacks
+from outrider.protocol.device_position import read_position
 
 def after_answers(method, count):
     def call(self, asked, began):
-        if sum("<module>" in str(each.stack_lines) for each in asked.values()) < count:
+        answers = [each.stack_lines for each in asked.values()]
+        positions = sum(read_position(lines) is not None for lines in answers)
+        if positions < 2 or sum("<module>" in str(lines) for lines in answers) < count:
             self._loop.call_later(0.02, lambda: call(self, asked, began))
         else:
             method(self, asked, began)

@@ -87,7 +87,7 @@ metrics_tls_cert = "to/it"
 metrics_tls_key = "to/it"
 targets = [{ name = "a", url = "http://x/", secret_files = ["to/it", "to/it"], ca_file = "to/it" }]
 traces = [{ name = "tr", url = "http://a", token_file = "to/it", ca_file = "to/it" }]
-alertmanagers = [{ name = "b", urls = ["http://x/"], token_file = "to/it" }]
+alertmanagers = [{ name = "b", urls = ["http://x/"], token_file = "to/it", login_file = "to/it" }]
 notify = [{ name = "c", url_file = "to/it" }]
 slurm = [{ name = "d", token_file = "to/it", scontrol = "to/it", rank_map_dir = "to/it" }]
 kubernetes = [{ name = "e", token_file = "to/it", ca_file = "to/it" }]
