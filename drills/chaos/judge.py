@@ -53,7 +53,7 @@ RETRY_SECONDS: Final = AlertsConfig().backoff_seconds_max
 #: Until Outrider has read of an administrator's drain, seconds.
 DRAIN_SECONDS: Final = AlertsConfig().node_reports_seconds + LAG_SECONDS
 #: What pages say if the policy leaves a decision to people.
-_LEFT_TO_PEOPLE: Final = ("was refused", "has failed at", "may only be slow")
+_LEFT_TO_PEOPLE: Final = ("was refused", "has failed at", "may only be slow", "is left running")
 _REPAIR: Final = re.compile(r"repair (\S+) and run")
 _NEVER: Final = float("-inf")
 
