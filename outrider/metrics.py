@@ -641,6 +641,18 @@ _ALL: Final[tuple[Metric, ...]] = (
         ),
     ),
     Metric(
+        name="outrider_witness_votes_unwritable",
+        type="gauge",
+        component="witness",
+        help="1 while the ledger takes no votes of this witness.",
+    ),
+    Metric(
+        name="outrider_witness_writes_set_aside_total",
+        type="counter",
+        component="witness",
+        help="Votes, orders and jobs that the ledger can never take, such as too large ones.",
+    ),
+    Metric(
         name="outrider_alert_undelivered",
         type="gauge",
         component="witness",

@@ -152,6 +152,11 @@ SELF: Final = {
     "OutriderAbsent": ('absent(outrider_build_info{component="witness"})', "2m"),
     "OutriderNoLeader": ("sum(outrider_witness_leader) == 0", "1m"),
     "OutriderNoQuorum": ('max(outrider_site_health{check="quorum"}) > 1', "1m"),
+    "OutriderNoVotes": ("avg(outrider_witness_votes_unwritable) >= 0.5", "1m"),
+    "OutriderWriteSetAside": (
+        "max(increase(outrider_witness_writes_set_aside_total[10m])) > 0",
+        "1m",
+    ),
     "OutriderTwoLeaders": ("sum(outrider_witness_leader) > 1", "2m"),
     "OutriderDelivererDown": ('max(outrider_site_health{check="deliverer"}) > 0', "1m"),
     "OutriderPagerDown": ('max(outrider_site_health{check="pager"}) > 1', "5m"),

@@ -6,10 +6,12 @@ verdicts, fence and claims alike. Votes are keys that expire, leases are etcd le
 no call to etcd.
 """
 
+import asyncio
 import contextlib
 import sqlite3
 import time
 import uuid
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +28,7 @@ from detectors.ledger.etcd_client import (
     is_absent,
     put,
 )
-from detectors.ledger.etcd_replica import PARTS, Entry, Follower
+from detectors.ledger.etcd_replica import PARTS, PARTS_MAX, Entry, Follower
 from detectors.ledger.etcd_seals import Seals
 from detectors.ledger.protocol import (
     Audit,
@@ -43,6 +45,7 @@ from detectors.ledger.protocol import (
     OutboxRow,
     RowState,
     StoredIncident,
+    TooLargeError,
 )
 from outrider.base.errors import InputError
 from outrider.base.json_types import JsonObject
@@ -59,6 +62,8 @@ log = structlog.get_logger()
 OPERATIONS = 100
 #: More votes at once share a key: each key costs etcd and every process that watches it.
 SINGLE_VOTES_MAX = 16
+#: Larger ones do too, because a shared value is compressed: etcd keeps every revision of a key.
+SINGLE_VOTES_BYTES_MAX = 8 << 10
 #: How often old revisions are compacted, seconds, and how many are kept for watches that are late.
 COMPACT_SECONDS = 300.0
 REVISIONS_KEPT = 10_000
@@ -79,6 +84,8 @@ class EtcdLedger:
         self._follower = Follower(section, self._etcd, self.clock, self._seals)
         self._key = self._follower.key
         self._compacted = time.monotonic()
+        #: The newest task that replaces the log by a base. No commit waits for it.
+        self.folding: asyncio.Task[None] | None = None
         self._leases: dict[str, tuple[str, int]] = {}
         #: Life of votes -> their newest lease, and when it was granted.
         self._vote_leases: dict[float, tuple[str, float]] = {}
@@ -94,6 +101,8 @@ class EtcdLedger:
             raise
 
     async def close(self) -> None:
+        if self.folding is not None:
+            await self.folding
         await self._follower.stop()
         with contextlib.suppress(LedgerError):
             for lease, _ in self._leases.values():
@@ -193,17 +202,11 @@ class EtcdLedger:
         """Write votes that stay in etcd for the same time."""
         lease = await self._lease_for_votes(seconds, time.monotonic())
         wrote = self.clock.monotonic()
-        if len(votes) > SINGLE_VOTES_MAX:
-            writes = [
-                {uuid.uuid4().hex: packed} for packed in etcd_replica.pack_votes(votes, wrote)
-            ]
-        else:
-            writes = [
-                {
-                    f"{vote.witness}/{vote.key}": etcd_replica.pack_vote(vote, wrote)
-                    for vote in votes
-                }
-            ]
+        each = {f"{vote.witness}/{vote.key}": etcd_replica.pack_vote(vote, wrote) for vote in votes}
+        writes = [each]
+        if len(each) > SINGLE_VOTES_MAX or sum(map(len, each.values())) > SINGLE_VOTES_BYTES_MAX:
+            shared = etcd_replica.join_votes(list(each.values()))
+            writes = [{uuid.uuid4().hex: value} for value in shared]
         for values in writes:
             puts = [
                 self._put(self._key("vote", name), value, lease) for name, value in values.items()
@@ -231,8 +234,9 @@ class EtcdLedger:
         database = self._follower.database()
         entry = etcd_replica.commit_entry(commit, int(self.clock.wall() * 1e6), database)
         await self._append(entry, [lease])
-        if self._follower.replica.entries >= FOLD_ENTRIES:
-            await self._fold(lease)
+        is_folding = self.folding is not None and not self.folding.done()
+        if self._follower.replica.entries >= FOLD_ENTRIES and not is_folding:
+            self.folding = asyncio.create_task(self._try_to_fold(lease))
 
     async def put_orders(self, orders: list[OrderTo]) -> None:
         await self._append(etcd_replica.OrdersEntry(orders, int(self.clock.wall() * 1e6)))
@@ -272,8 +276,8 @@ class EtcdLedger:
     async def requeue(self, row_id: str) -> bool:
         return bool(await self._append(etcd_replica.RequeueEntry(row_id)))
 
-    async def put_control(self, control: Control) -> None:
-        await self._append(etcd_replica.ControlEntry(control))
+    async def put_control(self, *controls: Control) -> None:
+        await self._append(etcd_replica.ControlsEntry(controls))
 
     async def put_audit(self, entries: list[AuditRecord]) -> None:
         await self._append(etcd_replica.AuditEntry(entries))
@@ -366,14 +370,24 @@ class EtcdLedger:
             value[start : start + VALUE_BYTES_MAX]
             for start in range(0, len(value), VALUE_BYTES_MAX)
         ]
+        if len(parts) > PARTS_MAX:  # no replica would join them
+            raise TooLargeError(f"etcd: an entry has {len(value)} bytes")
         for index, part in enumerate(parts):
             await self._etcd.transact([], [put(self._key("part", f"{name}/{index:06}"), part)])
         return PARTS + str(len(parts)).encode()
 
+    async def _try_to_fold(self, leads: JsonObject) -> None:
+        try:
+            await self._fold(leads)
+        except LedgerError as error:  # the next base replaces these entries too
+            log.warning("ledger_unreachable", error=str(error))
+
     async def _fold(self, leads: JsonObject) -> None:
         """Write the replica as the new base, then delete the entries that it replaces."""
-        revision, whole = self._follower.replica.revision, self._follower.replica.dump()
-        self._follower.replica.entries = 0
+        replica = self._follower.replica
+        revision, tables = replica.revision, replica.database.serialize()
+        replica.entries = 0
+        whole = await asyncio.to_thread(zlib.compress, tables, 3)
         chunks = [
             whole[start : start + VALUE_BYTES_MAX // 2]
             for start in range(0, len(whole), VALUE_BYTES_MAX // 2)

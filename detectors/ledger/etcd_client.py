@@ -13,15 +13,17 @@ from dataclasses import dataclass
 import aiohttp
 import msgspec
 
-from detectors.ledger.protocol import LedgerError
+from detectors.ledger.protocol import LedgerError, TooLargeError
 from outrider.base.json_types import JsonObject
 from outrider.base.system.tls import system_context
 from outrider.protocol.wire import UNREADABLE
 
 #: Timeout of one call, seconds. On a healthy cluster it takes 2-3 ms, an election 0.7-2 s.
 CALL_SECONDS = 3.0
-#: etcd refuses requests above 1.5 MiB; base64 adds a third.
-VALUE_BYTES_MAX = 1 << 20
+#: A third of etcd's default limit on a request (`--max-request-bytes`, 1.5 MiB).
+VALUE_BYTES_MAX = 512 << 10
+#: Parts of the refusals of a larger request: by etcd, and by gRPC, whose limit is 512 KiB higher.
+TOO_LARGE = ("request is too large", "message larger than max")
 #: Parts of etcd's answers to a token that it does not accept any more, to one from before a change
 #: of its users, and to none.
 LOGIN_NEEDED = ("invalid auth token", "revision of auth store is old", "user name is empty")
@@ -117,6 +119,8 @@ class Etcd:
                         content = msgspec.json.encode({"message": text})
                     reply: JsonObject = msgspec.json.decode(content)
                     error_text = reply.get("message") or reply.get("error") or ""
+                    if any(phrase in error_text for phrase in TOO_LARGE):
+                        raise TooLargeError(f"etcd {endpoint}{path}: {error_text}")
                     if answer.status < 500 and answer.status != 404:
                         if answer.status >= 400:
                             raise LedgerError(f"etcd {endpoint}{path}: {error_text}")

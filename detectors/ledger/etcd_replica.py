@@ -12,6 +12,7 @@ import sqlite3
 import time
 import zlib
 from collections import OrderedDict
+from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
@@ -31,18 +32,21 @@ from detectors.ledger.protocol import (
     LedgerReplacedError,
     OrderTo,
     RowState,
+    TooLargeError,
     wait_and_clear,
 )
 from detectors.ledger.statements import prepare, raise_order_numbers, start_boot
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import ResultDetail, Vote, WitnessView
-from outrider.model.formats import LaterFormatError, check_format, marked_format
+from outrider.model.formats import MARK, LaterFormatError, check_format, marked_format
 from outrider.protocol.wire import UNREADABLE
 
 log = structlog.get_logger()
 
-#: Of entries and the base. Those of a later format begin with `outrider.model.formats.MARK`.
-FORMAT: Final = 1
+#: Of entries and the base. Format 1 has no mark, one control in an entry, and other cuts of the
+#: council's state; the base still has it.
+FORMAT: Final = 2
+_MARKED: Final = f"{MARK}{FORMAT} ".encode()
 #: Order numbers reserved for each revision.
 ORDERS_AN_ENTRY: Final = 100_000
 #: Outcomes of entries kept for their writers.
@@ -50,17 +54,18 @@ OUTCOMES_MAX: Final = 10_000
 #: Value of an entry that was written in parts (no compressed entry begins so).
 PARTS: Final = b"parts:"
 #: Parts kept until their entry arrives.
-PARTS_MAX: Final = 64
+PARTS_MAX: Final = 128
 #: How long an entry may take from etcd's answer to this replica, seconds; usually 2-3 ms.
 APPLY_SECONDS: Final = 5.0
 #: A replica that has lost the connection for longer must not be read any more, seconds.
 STALE_SECONDS: Final = 3.0
 #: Wait before a broken watch is started again, seconds.
 RETRY_SECONDS: Final = 0.2
-#: Of a larger state of the council, some hundred incidents, only the changes are written.
-WHOLE_STATE_BYTES_MAX: Final = 256 << 10
-#: Where that state is cut for comparison: at each incident. Any other text would only be slower.
-STATE_CUT: Final = '{"id":'
+#: Of a larger state of the council, a dozen incidents, only the changes are written.
+WHOLE_STATE_BYTES_MAX: Final = 16 << 10
+#: Where that state is cut for comparison: at each incident, at the id of each job, and at one in 16
+#: of the hashes in any table. Any other texts would only make the changes larger.
+STATE_MARKS: Final = ('{"id":', "@", ',"0')
 #: Beginning of a value that has several votes.
 VOTES: Final = b"votes:"
 
@@ -79,12 +84,13 @@ class ChangesEntry(CommitEntry, frozen=True, tag="changes"):
     """A commit whose state of the council is made from the one before.
 
     Attributes:
-        pieces: new text, or start and end in the state before; `STATE_CUT` is between them.
+        pieces: new text, or start and end in the state before; `cut` is between them.
         checksum: CRC-32 of the result.
     """
 
     pieces: list[str | tuple[int, int]] = []
     checksum: int = 0
+    cut: str = '{"id":'
 
     def completed(self, before: str) -> Commit:
         """Return the commit with its state. Raise ConflictError if `before` is another one."""
@@ -92,7 +98,7 @@ class ChangesEntry(CommitEntry, frozen=True, tag="changes"):
             piece if isinstance(piece, str) else before[piece[0] : piece[1]]
             for piece in self.pieces
         )
-        state = STATE_CUT.join(texts).encode()
+        state = self.cut.join(texts).encode()
         if zlib.crc32(state) != self.checksum:
             raise ConflictError("state", "another commit has changed the council's state")
         return msgspec.structs.replace(self.commit, council=state)
@@ -116,24 +122,34 @@ def commit_entry(commit: Commit, orders_above: int, database: sqlite3.Connection
         orders_above,
         _pieces(statements.council_state(database), state.decode()),
         zlib.crc32(state),
+        cut="",
     )
 
 
+def _cut(state: str) -> list[str]:
+    for mark in STATE_MARKS:
+        state = state.replace(mark, "\0" + mark)  # JSON has no such character
+    return state.split("\0")
+
+
 def _pieces(before: str, after: str) -> list[str | tuple[int, int]]:
-    starts = {}
-    position = 0
-    for text in before.split(STATE_CUT):
-        starts[text] = position
-        position += len(text) + len(STATE_CUT)
+    known = _cut(before)
+    starts = dict(zip(known, accumulate(map(len, known), initial=0), strict=False))
     pieces: list[str | tuple[int, int]] = []
-    for text in after.split(STATE_CUT):
-        if (start := starts.get(text)) is None:
-            pieces.append(text)
-        elif pieces and isinstance(run := pieces[-1], tuple) and run[1] + len(STATE_CUT) == start:
-            pieces[-1] = (run[0], start + len(text))
+    start = end = 0
+    for text in _cut(after):
+        if before.startswith(text, end):
+            end += len(text)
+            continue
+        if start < end:
+            pieces.append((start, end))
+        if text in starts:
+            start = starts[text]
+            end = start + len(text)
         else:
-            pieces.append((start, start + len(text)))
-    return pieces
+            start = end
+            pieces.append(text)
+    return [*pieces, (start, end)]
 
 
 class MarkEntry(msgspec.Struct, frozen=True, tag="mark"):
@@ -175,6 +191,10 @@ class ControlEntry(msgspec.Struct, frozen=True, tag="control"):
     control: Control
 
 
+class ControlsEntry(msgspec.Struct, frozen=True, tag="controls"):
+    controls: tuple[Control, ...]
+
+
 class AuditEntry(msgspec.Struct, frozen=True, tag="audit"):
     entries: list[AuditRecord]
 
@@ -197,6 +217,7 @@ Entry = (
     | FanOutEntry
     | OrdersEntry
     | ControlEntry
+    | ControlsEntry
     | AuditEntry
 )
 
@@ -207,12 +228,12 @@ _vote_decoder = msgspec.json.Decoder(tuple[float, msgspec.Raw])
 
 def pack(entry: Entry) -> bytes:
     """Return an entry as stored in etcd; compressed, because a commit has the council's state."""
-    return zlib.compress(_encoder.encode(entry), 1)
+    return _MARKED + zlib.compress(_encoder.encode(entry), 1)
 
 
 def unpack(value: bytes) -> Entry:
     """Read what `pack` returned. Raise msgspec.MsgspecError or zlib.error if it is not an entry."""
-    return _decoder.decode(zlib.decompress(value))
+    return _decoder.decode(zlib.decompress(value.removeprefix(_MARKED)))
 
 
 def _check_format(value: bytes, name: str) -> None:
@@ -224,17 +245,18 @@ def pack_vote(vote: Vote | WitnessView, now: float) -> bytes:
     return _encoder.encode((now, msgspec.Raw(statements.encode_vote(vote))))
 
 
-def pack_votes(votes: list[Vote | WitnessView], now: float) -> list[bytes]:
-    """Return many votes as one value, or as few as etcd accepts."""
-    value = VOTES + zlib.compress(b"\n".join(pack_vote(vote, now) for vote in votes), 1)
-    if len(value) <= VALUE_BYTES_MAX or len(votes) == 1:
+def join_votes(votes: list[bytes]) -> list[bytes]:
+    """Return packed votes as one value, or as few as etcd accepts. Raises TooLargeError."""
+    value = VOTES + zlib.compress(b"\n".join(votes), 1)
+    if len(value) <= VALUE_BYTES_MAX:
         return [value]
-    half = len(votes) // 2
-    return pack_votes(votes[:half], now) + pack_votes(votes[half:], now)
+    if not (half := len(votes) // 2):
+        raise TooLargeError(f"etcd: a vote has {len(value)} bytes")
+    return join_votes(votes[:half]) + join_votes(votes[half:])
 
 
 def unpack_votes(value: bytes, now: float) -> list[Vote | WitnessView]:
-    """Read a value of `pack_vote` or `pack_votes`. Raises as `unpack` does."""
+    """Read a value of `pack_vote` or `join_votes`. Raises as `unpack` does."""
     if not value.startswith(VOTES):
         return [unpack_vote(value, now)]
     return [unpack_vote(line, now) for line in zlib.decompress(value[len(VOTES) :]).split(b"\n")]
@@ -342,12 +364,8 @@ class Replica:
         self._new_votes.clear()
         statements.put_votes(self.database, votes, time.monotonic(), self._section.votes_max)
 
-    def dump(self) -> bytes:
-        """Return the whole replica, for processes that start later."""
-        return zlib.compress(self.database.serialize(), 6)
-
     def load(self, whole: bytes) -> None:
-        """Read what another process's `dump` returned, and convert its times to this machine."""
+        """Read another process's compressed tables, and convert its times to this machine."""
         _check_format(whole, "the base")
         self.database.deserialize(zlib.decompress(whole))
         check_format(statements.version_of(self.database), statements.VERSION, "etcd: the base")
@@ -383,7 +401,9 @@ class Replica:
             case OrdersEntry(orders):
                 return statements.put_orders(database, orders, now, first_order)
             case ControlEntry(control):
-                return statements.put_control(database, control, now, number)
+                return statements.put_controls(database, [control], now, number)
+            case ControlsEntry(controls):
+                return statements.put_controls(database, controls, now, number)
             case AuditEntry(entries):
                 return statements.put_audit(database, entries)
 

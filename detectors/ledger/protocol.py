@@ -36,6 +36,10 @@ class LedgerError(OutriderError):
     """The ledger cannot be reached or used now; a retry makes sense."""
 
 
+class TooLargeError(LedgerError):
+    """The ledger will never take this write, but it takes smaller ones."""
+
+
 class LedgerReplacedError(Exception):
     """The ledger is not the one that this process opened: it must restart, and read the new one."""
 
@@ -443,8 +447,8 @@ class Ledger(Outbox, Protocol):
         """Return outcomes of actions that the council has not handled yet."""
         ...
 
-    async def put_control(self, control: Control) -> None:
-        """Write an entry, or delete it if `seconds_left` is 0."""
+    async def put_control(self, *controls: Control) -> None:
+        """Write entries in one transaction; one whose `seconds_left` is 0 is deleted."""
         ...
 
     async def controls(self, jobs_after: int = 0) -> list[Control]:

@@ -298,9 +298,9 @@ class SqliteLedger:
 
     # Operator commands, incidents, audit
 
-    async def put_control(self, control: Control) -> None:
+    async def put_control(self, *controls: Control) -> None:
         await self._write(
-            lambda database: statements.put_control(database, control, time.monotonic()), "FULL"
+            lambda database: statements.put_controls(database, controls, time.monotonic()), "FULL"
         )
 
     async def controls(self, jobs_after: int = 0) -> list[Control]:

@@ -6,6 +6,7 @@
 import json
 import sqlite3
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -102,10 +103,12 @@ CREATE INDEX IF NOT EXISTS outbox_unreported ON outbox (decision_id, state, dead
   WHERE told = 0;
 CREATE INDEX IF NOT EXISTS votes_until ON votes (until);
 CREATE INDEX IF NOT EXISTS outbox_decision ON outbox (decision_id);
+CREATE INDEX IF NOT EXISTS outbox_incident ON outbox (incident);
 CREATE TABLE IF NOT EXISTS orders (number INTEGER PRIMARY KEY AUTOINCREMENT, node TEXT NOT NULL,
   id TEXT NOT NULL, kind TEXT NOT NULL, body BLOB NOT NULL, until REAL, UNIQUE (node, id));
 CREATE TABLE IF NOT EXISTS controls (number INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL,
   key TEXT NOT NULL, body BLOB NOT NULL, until REAL, seconds REAL, UNIQUE (kind, key));
+CREATE INDEX IF NOT EXISTS controls_until ON controls (until);
 CREATE TABLE IF NOT EXISTS audit (seq INTEGER PRIMARY KEY AUTOINCREMENT, incident TEXT,
   body BLOB NOT NULL);
 CREATE INDEX IF NOT EXISTS audit_incident ON audit (incident);
@@ -356,8 +359,7 @@ def write_commit(
         database.execute("DELETE FROM orders WHERE node = ? AND kind = 'stop'", (node,))
     put_orders(database, commit.orders, now, first_order)
     put_audit(database, list(commit.audit))
-    for control in commit.controls:
-        put_control(database, control, now)
+    put_controls(database, commit.controls, now)
     for number in commit.controls_done:
         database.execute("DELETE FROM controls WHERE number = ?", (number,))
     for decision, seconds in commit.waits_extended:
@@ -620,15 +622,12 @@ def results(database: sqlite3.Connection, now: float) -> list[ActionResult]:
         (now,),
     ).fetchall()
     answers: dict[str, list[TargetAnswer]] = {}
-    failing: dict[str, tuple[str, str]] = {}
-    if any(state == "pending" for _, _, _, state, _, _ in found):
-        rows = database.execute("SELECT incident, target, error FROM outbox WHERE state = 'failed'")
-        failing = {incident: (target, error) for incident, target, error in rows}
+    failing = "SELECT target, error FROM outbox WHERE incident = ? AND state = 'failed'"
     for decision, incident, target, state, error, detail in found:
         answer = TargetAnswer(target, state, error, _read_detail(detail))
-        ahead, ahead_error = failing.get(incident, ("", ""))
-        if state == "pending" and ahead and target in ("", ahead):  # it waits behind that row
-            answer = TargetAnswer(ahead, "failed", ahead_error, answer.detail)
+        for ahead, why in database.execute(failing, (incident,)) if state == "pending" else ():
+            if ahead and target in ("", ahead):  # it waits behind that row
+                answer = TargetAnswer(ahead, "failed", why, answer.detail)
         answers.setdefault(decision, []).append(answer)
     return [combine_answers(decision, of_targets) for decision, of_targets in answers.items()]
 
@@ -772,33 +771,35 @@ def new_orders(database: sqlite3.Connection, after: int) -> tuple[int, set[str]]
 # --- operator commands and jobs ---
 
 
-def put_control(
-    database: sqlite3.Connection, control: Control, now: float, number: int | None = None
+def put_controls(
+    database: sqlite3.Connection, entries: Iterable[Control], now: float, first: int | None = None
 ) -> None:
-    """Write an entry, or delete it if `seconds_left` is 0."""
-    if control.seconds_left == 0:
+    """Write entries, or delete those whose `seconds_left` is 0. `first`: the first one's number."""
+    for index, entry in enumerate(entries):
+        left = entry.seconds_left
+        if left == 0:
+            database.execute(
+                "DELETE FROM controls WHERE kind = ? AND key = ?", (entry.kind, entry.key)
+            )
+            continue
+        number = None if first is None else first + index
+        until = None if left is None else now + left
         database.execute(
-            "DELETE FROM controls WHERE kind = ? AND key = ?", (control.kind, control.key)
+            "INSERT OR REPLACE INTO controls (number, kind, key, body, until, seconds)"
+            " VALUES (?, ?, ?, ?, ?, ?)",
+            (number, entry.kind, entry.key, bytes(entry.body), until, left),
         )
-        return
-    left = control.seconds_left
-    database.execute(
-        "INSERT OR REPLACE INTO controls (number, kind, key, body, until, seconds)"
-        " VALUES (?, ?, ?, ?, ?, ?)",
-        (
-            number,
-            control.kind,
-            control.key,
-            bytes(control.body),
-            None if left is None else now + left,
-            left,
-        ),
-    )
 
 
 def controls(database: sqlite3.Connection, now: float, jobs_after: int) -> list[Control]:
     """Return all valid entries by number; jobs only above `jobs_after`."""
-    return _valid_controls(database, now, "(kind != 'job' OR number > ?)", jobs_after)
+    # In this form SQLite searches its indexes, and skips the jobs that were read before.
+    wanted = (
+        "number IN (SELECT number FROM controls WHERE kind < 'job'"
+        " UNION ALL SELECT number FROM controls WHERE kind > 'job'"
+        " UNION ALL SELECT number FROM controls WHERE number > ?)"
+    )
+    return _valid_controls(database, now, wanted, jobs_after)
 
 
 def control(database: sqlite3.Connection, now: float, kind: str, key: str) -> Control | None:

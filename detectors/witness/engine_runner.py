@@ -7,22 +7,26 @@ and its clock never goes back.
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from enum import Enum, auto
+from itertools import islice
 from typing import Protocol
 
 import msgspec
 import structlog
 
 from detectors.core.cluster.table_quotas import job_capacity
+from detectors.core.leader.incidents.causality import is_about_job
 from detectors.ledger.protocol import (
     Control,
     Ledger,
     LedgerError,
     LedgerReplacedError,
     OrderTo,
+    TooLargeError,
     encode_body,
 )
+from detectors.ledger.view_changes import ViewWriter
 from detectors.witness.intake.job_descriptions import Slots
 from detectors.witness.intake.job_entries import JobEntries
 from detectors.witness.intake.job_membership import (
@@ -56,6 +60,10 @@ OVER_SECONDS = 3600.0
 STORED_SECONDS = 2.0
 #: Votes in one transaction: leases and commits wait for it.
 VOTES_AT_ONCE = 500
+#: Jobs in one transaction: a vote waits for one, and for the leader's turn on it.
+JOBS_AT_ONCE = 200
+#: How long a write that was set aside counts against the site's health, seconds.
+SET_ASIDE_SECONDS = 600.0
 #: Wait before the ledger is tried again, seconds.
 RETRY_SECONDS = 0.2
 
@@ -76,6 +84,7 @@ class EngineLike(Protocol):
     def key_of(self, signal: Signal) -> str: ...
     def has_job(self, key: str) -> bool: ...
     def job_count(self) -> int: ...
+    def jobs_on(self, node: str) -> tuple[str, ...]: ...
     def epoch_of(self, report: Signal) -> int: ...
 
     def unusual_heartbeats(self, beats: list[Heartbeat], now: float) -> Iterator[Heartbeat]: ...
@@ -111,6 +120,7 @@ class EngineRunner:
         verdicts: number of votes by verdict, views included.
         errors: number of bugs and unusable records; each is logged, and the witness continues.
         dropped: number of votes dropped while the ledger could not be reached.
+        set_aside: number of writes that the ledger can never take.
         ledger_error: why the last write to the ledger failed; empty: it did not.
     """
 
@@ -134,6 +144,8 @@ class EngineRunner:
         self.verdicts: Counter[str] = Counter()
         self.errors = 0
         self.dropped = 0
+        self.set_aside = 0
+        self._set_aside = (float("-inf"), "")
         self.ledger_error = ""
         self._engine = engine
         self._ledger = ledger
@@ -153,6 +165,7 @@ class EngineRunner:
         self._new_jobs: dict[str, Signal] = {}
         self._votes: dict[tuple[str, str], Vote | WitnessView] = {}
         self._orders: list[OrderTo] = []
+        self._views = ViewWriter()
         self._ready = asyncio.Event()
         #: Where votes and jobs outlive this process; None: in the ledger only.
         self.store: AcknowledgedStore | None = None
@@ -504,6 +517,8 @@ class EngineRunner:
         unwritten = self._new_jobs.get(key)
         if unwritten is not None and unwritten.data.get("over") and unwritten.value == job.value:
             return
+        if unwritten is not None and _description(unwritten) == _description(job):
+            del self._new_jobs[key]  # another witness has written it
         if start_of(job) > self._known_start(key):
             self.observe(msgspec.structs.replace(job, t=self._clock.monotonic()))
             if key in self.jobs:
@@ -547,72 +562,105 @@ class EngineRunner:
     # --- output ---
 
     async def run(self) -> None:
-        """Write jobs, orders and votes to the ledger until cancelled; what fails is tried again."""
+        """Write votes, orders and jobs to the ledger until cancelled; what fails is tried again."""
         while True:
             await self._ready.wait()
             self._ready.clear()
-            votes = self._next_votes()
-            orders, self._orders = self._orders, []
-            jobs, self._new_jobs = self._new_jobs, {}
             try:
-                # Jobs first: the leader must have a job before it reads a vote that concerns it.
-                for key, signal in jobs.items():
-                    with self.surviving("job"):
-                        await self._put_job(key, signal)
-                jobs = {}
-                if orders:
-                    with self.surviving("orders"):
-                        await self._ledger.put_orders(orders)
-                    orders = []
-                if votes:
-                    await self._put_votes(list(votes.values()))
-                    self.ledger_error = ""
-                if not self._votes:
-                    self._unsaved.clear()
-                for vote in votes.values():
-                    if self.store is not None and isinstance(vote, Vote):
-                        self.store.note_in_ledger(vote)
+                await self._write_votes()
+                await self._write_jobs(list(islice(self._new_jobs, JOBS_AT_ONCE)))
             except LedgerError as error:
                 log.warning("ledger_unreachable", error=str(error))
                 self.ledger_error = str(error)
-                self._new_jobs = jobs | self._new_jobs
-                self._votes = votes | self._votes
-                self._orders = (orders + self._orders)[-WAITING_MAX:]
-                self._ready.set()
+                del self._orders[:-WAITING_MAX]
                 await asyncio.sleep(RETRY_SECONDS)
+            if self._votes or self._orders or self._new_jobs:
+                self._ready.set()
 
-    async def _put_job(self, key: str, signal: Signal) -> None:
-        is_over = signal.data.get("over")
-        seconds = OVER_SECONDS if is_over else None
-        for entry in self._entries.ending(key) if is_over else [self._entries.claim(key)]:
-            await self._ledger.put_control(
-                Control(kind="job", key=entry, body=encode_body(signal), seconds_left=seconds)
-            )
+    async def _write_votes(self) -> None:
+        """Write the orders and the most urgent votes. Only the jobs that they concern go first."""
+        waiting = list(self._votes.values())
+        if len(waiting) > VOTES_AT_ONCE:
+            waiting = sorted(waiting, key=urgency)[:VOTES_AT_ONCE]
+        votes = [vote for vote in waiting if isinstance(vote, Vote)]
+        await self._write_jobs(self._unwritten_jobs_of(votes))
+        orders = self._orders[:]
+        await self._put(orders, self._ledger.put_orders)
+        del self._orders[: len(orders)]
+        await self._put(waiting, self._ledger.put_votes)
+        for vote in waiting:
+            self.ledger_error = ""
+            if self._votes.get((vote.key, vote.witness)) is vote:
+                del self._votes[vote.key, vote.witness]
+            if self.store is not None and isinstance(vote, Vote):
+                self.store.note_in_ledger(vote)
+        if not self._votes:
+            self._unsaved.clear()
 
-    async def _put_votes(self, votes: list[Vote | WitnessView]) -> None:
-        """Write votes; one that cannot be encoded does not take the others with it."""
-        with self.surviving("votes"):
-            await self._ledger.put_votes(votes)
+    def _unwritten_jobs_of(self, votes: list[Vote]) -> list[str]:
+        """Return the jobs that the leader must have before it reads these votes."""
+        jobs: list[str | None] = []
+        for vote in votes if self._new_jobs else ():
+            details = vote.details
+            jobs += (vote.subject.job, *(details.jobs or ()))
+            for node in (vote.subject.node, *(details.nodes or ()), *(details.members or ())):
+                jobs += self._engine.jobs_on(node or "")
+        return [job for job in dict.fromkeys(jobs) if job in self._new_jobs]
+
+    async def _write_jobs(self, keys: list[str]) -> None:
+        jobs = {key: self._new_jobs.pop(key) for key in keys}
+        controls = []
+        for key, signal in jobs.items():
+            is_over = signal.data.get("over")
+            seconds = OVER_SECONDS if is_over else None
+            with self.surviving("job"):
+                controls += [
+                    Control(kind="job", key=entry, body=encode_body(signal), seconds_left=seconds)
+                    for entry in (self._entries.ending if is_over else self._entries.claim)(key)
+                ]
+        try:
+            await self._put(controls, lambda some: self._ledger.put_control(*some))
+        except LedgerError:
+            self._new_jobs = jobs | self._new_jobs
+            raise
+
+    async def _put[T](self, items: list[T], put: Callable[[list[T]], Awaitable[None]]) -> None:
+        """Write items. One that the ledger can never take is set aside, and holds up no other."""
+        if not items:
             return
-        if half := len(votes) // 2:
-            await self._put_votes(votes[:half])
-            await self._put_votes(votes[half:])
+        try:
+            await put(items)
+        except Exception as error:
+            is_final = isinstance(error, TooLargeError)
+            if isinstance(error, LedgerError | LedgerReplacedError) and not is_final:
+                raise
+            if half := len(items) // 2:
+                await self._put(items[:half], put)
+                await self._put(items[half:], put)
+                return
+            self.set_aside += 1
+            self._set_aside = (self._clock.monotonic(), str(error))
+            log.error("write_set_aside", error=str(error), write=repr(items[0])[:300])
 
-    def _next_votes(self) -> dict[tuple[str, str], Vote | WitnessView]:
-        """Take the votes of one transaction; if there are more, the most urgent ones."""
-        keys = list(self._votes)
-        if len(keys) > VOTES_AT_ONCE:
-            keys.sort(key=lambda key: urgency(self._votes[key]))
-            self._ready.set()
-        return {key: self._votes.pop(key) for key in keys[:VOTES_AT_ONCE]}
+    @property
+    def refusal(self) -> str:
+        """Why a write was set aside recently; empty: none was."""
+        t, error = self._set_aside
+        return error if self._clock.monotonic() < t + SET_ASIDE_SECONDS else ""
 
     def _add_decisions(self, decisions: list[Decision], now: float, *, of_signal: bool) -> None:
         for decision in decisions:
+            if isinstance(decision, WitnessView):
+                self.verdicts["clear"] += 1  # as `outrider_votes_total` always counted them
+                for view in self._views.split(decision):
+                    self._journal.decision(now, view)
+                    self._votes[view.key, view.witness] = view
+                continue
             self._journal.decision(now, decision)
             match decision:
-                case Vote() | WitnessView():
+                case Vote():
                     self._add_vote(decision)
-                    if self.store is not None and isinstance(decision, Vote):
+                    if self.store is not None:
                         self.store.add_vote(decision, of_signal=of_signal)
                 case ProbeRequest():
                     self._orders += probe_orders(decision, self._fleet, self._ports)
@@ -627,22 +675,20 @@ class EngineRunner:
                     self.errors += 1
         self._ready.set()
 
-    def _add_vote(self, vote: Vote | WitnessView) -> None:
+    def _add_vote(self, vote: Vote) -> None:
         if len(self._votes) >= WAITING_MAX:
             self.dropped += 1
             return
         self._votes[vote.key, vote.witness] = vote
-        if isinstance(vote, WitnessView):
-            self.verdicts["clear"] += 1  # as `outrider_votes_total` always counted them
-            return
         self.verdicts[vote.verdict.value] += 1
         log.debug("vote", key=vote.key, verdict=str(vote.verdict), reason=vote.reason)
 
 
-def urgency(vote: Vote | WitnessView) -> int:
-    """Return what sorts votes: views first, for they are few, then by response."""
-    views_first = -len(RESPONSES)
-    return views_first if isinstance(vote, WitnessView) else -RESPONSES.index(vote.response)
+def urgency(vote: Vote | WitnessView) -> tuple[int, bool]:
+    """Return what sorts votes: views first, for they are few, then by response, machines first."""
+    if isinstance(vote, WitnessView):
+        return -len(RESPONSES), False
+    return -RESPONSES.index(vote.response), is_about_job(vote)
 
 
 def _description(job: Signal) -> tuple[object, ...]:

@@ -13,6 +13,7 @@ from detectors.ledger.views import (
 )
 from detectors.witness.api.server import answer
 from detectors.witness.control_follower import ControlFollower
+from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.leading.leader import Leader
 from detectors.witness.presence import Presence
@@ -37,6 +38,7 @@ class HealthMonitor:
         alerts: AlertsConfig,
         direct_path: DirectPath,
         ledger: Ledger,
+        engine: EngineRunner,
         leader: Leader,
         presence: Presence,
         controls: ControlFollower,
@@ -47,6 +49,7 @@ class HealthMonitor:
         self._unreached_severities = alerts.unreached_severities()
         self._ledger = ledger
         self._clock = ledger.clock
+        self._engine = engine
         self._leader = leader
         self._presence = presence
         self._controls = controls
@@ -61,10 +64,16 @@ class HealthMonitor:
     async def read_services(self) -> None:
         """Read which services are up. Raises LedgerError."""
         presence = self._presence
+        is_up = {name: presence.is_up.get(name, name == presence.name) for name in presence.names}
+        silent = self._leader.without_views(name for name in is_up if is_up[name])
+        unwritten = dict.fromkeys(silent, "the leader gets no view from it")
+        if error := self._engine.ledger_error:
+            # This verdict is the leader's, or stands in for it. Then no commit is written either.
+            unwritten = dict.fromkeys(presence.names, error)
         self._services = ServiceFacts(
-            witnesses={
-                name: presence.is_up.get(name, name == presence.name) for name in presence.names
-            },
+            witnesses=is_up,
+            unwritten=unwritten,
+            set_aside=self._engine.refusal,
             has_leader=await self._ledger.holder("leader") is not None,
             has_deliverer=await self._ledger.holder("deliverer") is not None,
             reports=self._controls.service_reports,

@@ -268,6 +268,7 @@ class Witness:
             alerts=config.get(AlertsConfig),
             direct_path=DirectPath(config.get(AlertsConfig), counts_notify=policy.notify),
             ledger=self.ledger,
+            engine=self.engine,
             leader=self.leader,
             presence=self.presence,
             controls=self.controls,
@@ -563,6 +564,8 @@ class Witness:
         yield "outrider_witness_lag_seconds", (), self.lag_seconds
         yield "outrider_witness_signals_kept", (), float(self.store.signals)
         yield "outrider_witness_signals_shed_total", (), float(self.routine.shed)
+        yield "outrider_witness_votes_unwritable", (), float(bool(self.engine.ledger_error))
+        yield "outrider_witness_writes_set_aside_total", (), float(self.engine.set_aside)
         for kind, count in self.engine.signals.items():
             yield "outrider_signals_total", (kind,), float(count)
         if self.receiver is not None:

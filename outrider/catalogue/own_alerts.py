@@ -54,6 +54,25 @@ _ALERTS: Final = (
         ),
     ),
     OwnAlert(
+        "OutriderNoVotes",
+        "critical",
+        "The ledger takes no votes of half of the witnesses or more: no fault is decided.",
+        (
+            "`outrider status` shows the ledger's answer.",
+            "Repair the ledger: its disk, or the etcd cluster. If etcd's space is exceeded, "
+            "compact and defragment it, and run `etcdctl alarm disarm`.",
+        ),
+    ),
+    OwnAlert(
+        "OutriderWriteSetAside",
+        "warning",
+        "The ledger can never take a vote, an order or a job, so a fault may be missed.",
+        (
+            "`write_set_aside` in the witness's log names it. Look at that node or job.",
+            "If etcd has refused it, check that `--max-request-bytes` is not below its default.",
+        ),
+    ),
+    OwnAlert(
         "OutriderTwoLeaders",
         "critical",
         "More than one witness reports itself as leader.",

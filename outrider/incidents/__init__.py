@@ -222,6 +222,15 @@ class CrashLoop(msgspec.Struct, frozen=True, kw_only=True):
     committed: int = -1
 
 
+class SweepFailures(msgspec.Struct, frozen=True, kw_only=True):
+    """How many jobs of one name and owner have `failed` alike; the last one at `last_t`."""
+
+    name: str
+    owner: str
+    failed: int
+    last_t: float
+
+
 class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
     """Details of an incident: those of its votes, and what happened to it since.
 
@@ -237,6 +246,7 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
         explained_by: the rule of causality by which it was merged into its cause.
         explains: fault class that was merged into it -> by which rule.
         left_to_owner: it is the error of a program that has not asked to be restarted.
+        sweep: such errors that it counts; `counted_in`: the incident that counts this one.
         leaves_suspect: no restart cures this error, but it may be that of a node.
         has_faulty_part: a fault that was merged into it needs a new part, so that is its repair.
         tenant: the `namespace`, `user` and `account` that all of its jobs have.
@@ -254,9 +264,16 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
     explained_by: str | None = None
     explains: dict[str, str] | None = None
     left_to_owner: bool | None = None
+    sweep: SweepFailures | None = None
+    counted_in: str | None = None
     leaves_suspect: bool | None = None
     has_faulty_part: bool | None = None
     tenant: dict[str, str] | None = None
+
+    @property
+    def is_sweep(self) -> bool:
+        """Whether it counts the failures of several jobs, and so outlasts its own."""
+        return self.sweep is not None and self.sweep.failed > 1
 
 
 class ChangeDetails(IncidentDetails, kw_only=True, omit_defaults=True):
@@ -323,7 +340,7 @@ class Vote(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, t=self.t + seconds, evidence=evidence, details=details)
 
 
-class JobStop(msgspec.Struct, frozen=True, kw_only=True):
+class JobStop(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why one attempt of a job makes no progress, as one witness sees it.
 
     Attributes:
@@ -352,6 +369,11 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
     limit_seconds: float = 0.0
     limit_reason: str = ""
     is_expected: bool = False
+
+    @property
+    def is_end(self) -> bool:
+        """Whether its ranks have ended."""
+        return self.kind not in ("quiet", "hang", "failed") and not self.ranks_left
 
 
 class Lifecycle(StrEnum):
@@ -459,6 +481,21 @@ class OutageChange:
     pages: bool = False
 
 
+class ViewBase(msgspec.Struct, frozen=True, kw_only=True):
+    """The earlier view that has all jobs of a witness, and is written in `parts`.
+
+    Attributes:
+        part: which of them this view is; None: it is a later view, and has the `changed` jobs.
+        seconds: how much later it is.
+    """
+
+    number: int
+    parts: int
+    part: int | None = None
+    seconds: float = 0.0
+    changed: tuple[str, ...] = ()
+
+
 class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
     """What one witness sees of all nodes and jobs, published once a second.
 
@@ -475,10 +512,12 @@ class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
         known: nodes whose heartbeats are regular enough to be judged.
         abstains: the witness itself was stalled, so its view proves nothing.
         jobs: running job -> its attempt and newest step.
-        moving: jobs that make progress; `stops`: those that do not. Of others nothing is known.
+        moving: jobs that make progress; `stops`: those that do not. Of others nothing is known,
+            or the leader has recorded their end.
         job_keys: as in `VoteDetails`.
         epochs: key of a job -> how often it has started again without a new attempt number, unless
             that is 0. None from a witness up to 0.4.
+        base: only in the ledger, where a view of many jobs has its changes alone.
     """
 
     witness: str
@@ -496,11 +535,14 @@ class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
     stops: dict[str, JobStop] = {}
     epochs: dict[str, int] | None = None
     job_keys: dict[str, str] = {}
+    base: ViewBase | None = None
 
     @property
     def key(self) -> str:
-        """Key under which the ledger keeps the newest view of this witness."""
-        return f"view|witness={self.witness}|"
+        """Key under which the ledger keeps the newest view of this witness, or a part of a base."""
+        base = self.base
+        part = "" if base is None or base.part is None else f"{base.number % 2}.{base.part}"
+        return f"view|witness={self.witness}|{part}"
 
 
 class IncidentChange(msgspec.Struct, frozen=True, kw_only=True):

@@ -48,6 +48,11 @@ def job_id_of(launch: str) -> str:
     return "" if is_user_id(launch) else launch.partition(".task")[0]
 
 
+def sweep_name(name: str, job_id: str, scheduler_name: str) -> str:
+    """Return the name that the jobs of an array or a sweep share. `slurm-ID` is Outrider's own."""
+    return (scheduler_name or "slurm-*") if name == f"slurm-{job_id_of(job_id)}" else name
+
+
 def spare_comment(launch: str) -> str:
     """Return the Slurm comment of a spare that a job requests; empty: its id is not Slurm's."""
     number = job_id_of(launch)

@@ -14,6 +14,7 @@ class HealthCheck(StrEnum):
     """What the verdict is made of."""
 
     QUORUM = auto()
+    LEDGER = auto()
     DELIVERER = auto()
     PAGER = auto()
     CONFIGURATION = auto()

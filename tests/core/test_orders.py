@@ -26,7 +26,7 @@ from outrider.incidents import (
     open_incident,
 )
 from outrider.model.fleet import Fleet, Job, Node
-from outrider.model.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.model.recovery.failure_record import NodeFailure
 from outrider.model.refusals import PAUSED
 from outrider.protocol.wire import RerunPlan
 from outrider.signals import Subject
@@ -564,7 +564,7 @@ def test_jobs_of_one_incident_get_different_spares_for_different_nodes():
 def test_a_restart_leaves_a_node_that_has_lately_failed_first_twice():
     site = Site()
     failures = [NodeFailure("n3", NOW, 10.0)] * 2
-    site.known.job("j1").first_failures = FailureRecord(failures=failures)
+    site.council.store.failure_record("j1").failures = failures
     assert moves(site.act(incident())[-1]) == {"n3": "s1"}
 
 
@@ -839,7 +839,7 @@ def test_a_release_is_noted_once_in_each_incident_that_keeps_the_node_out():
 def test_a_released_node_is_no_longer_suspected_of_failing_first():
     site = Site()
     failures = [NodeFailure(node, NOW, 10.0) for node in ("n2", "n3")] * 2
-    site.known.job("j1").first_failures = FailureRecord(failures=failures)
+    site.council.store.failure_record("j1").failures = failures
     site.release("n2")
     assert site.council.jobs.needs.planner.suspects("j1", NOW) == {"n3"}
 

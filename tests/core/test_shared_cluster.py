@@ -14,7 +14,7 @@ from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import ActionResult, OperatorEvent, ResultDetail, State
 from outrider.model.job_keys import by_key, by_name, id_of, job_key, name_of
-from outrider.model.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.model.recovery.failure_record import NodeFailure
 from outrider.signals import Subject
 
 
@@ -224,7 +224,7 @@ def test_a_job_submitted_before_the_last_one_has_failed_for_good_ends_its_warnin
     start(cluster, "9", "n1")
     send(cluster, "process_exit", "9", 1, rank=0)
     failures = [NodeFailure("n1", cluster.now, 10.0)] * 2
-    cluster.council.state.job("train@9").first_failures = FailureRecord(failures=failures)
+    cluster.council.store.failure_record("train@9").failures = failures
     for state, seconds in (("running", 5), ("gone", 5)):
         job = ScheduledJob(state=state, launch="9", attempt=1)
         cluster.council.observe(SchedulerViews([SchedulerView(jobs={"train": job})]), cluster.now)

@@ -35,7 +35,7 @@ def test_a_command_finds_its_job_by_id_key_or_unambiguous_name():
 
 def test_a_job_has_the_entry_of_its_key_and_also_ends_a_stored_one_of_its_name():
     entries = JobEntries({"llm", "llm@7", "llm@8"})
-    assert [entries.claim(job) for job in ("llm", "llm@8")] == ["llm", "llm@8"]
+    assert [entries.claim(job) for job in ("llm", "llm@8")] == [["llm"], ["llm@8"]]
     assert entries.note("llm", "llm@7") == "llm", "a witness of 0.5.0 has overwritten it"
     assert entries.ending("llm@7") == ["llm", "llm@7"]
     assert entries.ending("llm@8") == ["llm@8"]

@@ -445,7 +445,8 @@ async def test_a_snapshot_of_another_job_is_no_effect(office: Office) -> None:
 
 async def test_votes_that_cannot_be_stored_or_read_hide_no_other(office: Office) -> None:
     unreadable = replace(vote(), key="a", t=float("nan"))
-    await office.engine._put_votes([unreadable, replace(vote(), key="b", reason=object()), vote()])
+    votes = [unreadable, replace(vote(), key="b", reason=object()), vote()]
+    await office.engine._put(votes, office.engine._ledger.put_votes)
     await office.turn()
     assert [event.key for event in office.council.heard] == ["k"]
 

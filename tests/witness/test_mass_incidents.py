@@ -143,7 +143,7 @@ async def test_the_lease_is_renewed_while_a_commit_takes_long(
     await ledger.open()
     engine = EngineRunner(FakeEngine(), FLEET, ledger, journal, clock, (1, 2))
     council = FakeCouncil(0)
-    council.note_outlived = lambda now: council.state.outlived.update(k=1.0)
+    council.advance = lambda now: council.state.outlived.update(k=1.0) or []
     leader = Leader("w1-1", ledger, engine, journal, clock, lambda *_: council, 0.03, FLEET)
     running = asyncio.create_task(leader.run())
     while ledger.renewals < 5:

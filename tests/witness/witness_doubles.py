@@ -68,6 +68,9 @@ class FakeEngine:
     def job_count(self) -> int:
         return 0
 
+    def jobs_on(self, node: str) -> tuple[str, ...]:
+        return ()
+
     def epoch_of(self, report: Signal) -> int:
         return 0
 

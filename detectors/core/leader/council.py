@@ -18,6 +18,7 @@ from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.incidents.quorum import Ballot, Quorum, VoteTable
+from detectors.core.leader.jobs.job_agenda import ALL_JOBS_MAX, Rotation
 from detectors.core.leader.jobs.job_arrivals import JobArrivals
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.node_checks import NodeChecks
@@ -91,6 +92,8 @@ class Council:
         self._commands = OperatorCommands(self.store, self.jobs, self.nodes)
         self._node_checks = NodeChecks(self.store, self.gate.limiter, self.jobs, self.nodes)
         self._closed_max = closed_max
+        self._expiries = Rotation(ALL_JOBS_MAX)
+        self._advanced_t = 0.0
         #: A new leader sweeps once it has read all votes: a suspected incident may have none left.
         self._sweep_due = inf if state is None else -inf
 
@@ -118,6 +121,7 @@ class Council:
             case OperatorEvent():
                 return self._command(event, now)
             case SchedulerViews():
+                self.jobs.agenda.note(event.changed_jobs(self.nodes.table.schedulers))
                 self.nodes.table.schedulers = event
                 decisions = self._arrivals.note_views(event, now)
                 decisions += self.nodes.states.refresh(event.drained, now)
@@ -140,6 +144,7 @@ class Council:
 
     def advance(self, now: float) -> list[Decision]:
         """Do what is due at `now`, and run the controllers."""
+        self._advanced_t = now
         decisions = self._arrivals.forget_unknown(now)
         for ballot in self.lifecycle.due_ballots(now):
             decisions += self.lifecycle.count(ballot, now) + self._reconciler.settle(now)
@@ -168,11 +173,12 @@ class Council:
         self.state.outlived = self.vote_table.outlived(self.store.is_handled, now)
 
     def expired_jobs(self, is_gone: Callable[[str, float], bool], now: float) -> list[JobState]:
-        """Return the jobs that all witnesses are to forget; see `JobController.has_expired`."""
-        surplus = self._arrivals.surplus()
+        """Return the next jobs that witnesses are to forget; see `JobController.has_expired`."""
+        jobs, surplus = self.cluster.jobs, self._arrivals.surplus()
         return [
             state
-            for key, state in self.cluster.jobs.items()
+            for key in dict.fromkeys([*self._expiries.take(jobs), *sorted(surplus)])
+            if (state := jobs.get(key))
             if key in surplus or self.jobs.has_expired(state, is_gone, now)
         ]
 
@@ -204,6 +210,8 @@ class Council:
 
     def next_deadline(self) -> float | None:
         """Return when `advance` has something to do."""
+        if self.jobs.agenda.has_changes:
+            return self._advanced_t
         ordered = self.state.recovery
         due = min(self._sweep_due, ordered.guard.hold_until or inf)
         for times in (self.lifecycle.recount_at, ordered.safety.approvals):
@@ -221,7 +229,7 @@ class Council:
         if view.witness not in self.quorum.witnesses:
             self.cluster.count("vote of an unknown witness")
             return []
-        self.quorum.add_view(view, now)
+        self.jobs.agenda.note(self.quorum.add_view(view, now))
         if view.witness not in self.state.witnesses:
             self.state.witnesses.append(view.witness)
         return self.jobs.note_view(view, now) + self._reconciler.settle(now)

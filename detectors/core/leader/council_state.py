@@ -19,6 +19,7 @@ from outrider.incidents import (
     Incident,
     JobCondition,
     JobOutage,
+    JobStop,
     RepairTarget,
     Replace,
 )
@@ -29,7 +30,7 @@ from outrider.model.refusals import ActionRefusal, RefusalKind
 from outrider.signals import CheckOccasion
 
 #: `stored_state` reads the earlier versions.
-STATE_VERSION: Final = 12
+STATE_VERSION: Final = 13
 
 
 # --- orders ---
@@ -228,7 +229,7 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
         return self.error_code == NO_START and incident in self.causes
 
 
-class Outage(Struct, kw_only=True):
+class Outage(Struct, kw_only=True, omit_defaults=True):
     """One attempt of a job that is down.
 
     Attributes:
@@ -261,6 +262,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
         described, epoch: the attempt of its last description, and its epoch; -1: unknown.
         attempt, began_t: its newest attempt, and when that was first heard of.
         is_starting, is_inactive: of that attempt, at the controller's last look.
+        end: when and how its ranks have ended, once it has been inactive.
         stopped_by: the incident that has cost that attempt ranks, and has asked for its restart.
             The restart stays wanted when the incident is closed.
         continues: the job whose run, charts and account it has taken over; empty: none.
@@ -281,6 +283,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
     began_t: float = 0.0
     is_starting: bool = False
     is_inactive: bool = False
+    end: tuple[float, JobStop] | None = None
     stopped_by: str = ""
     continues: str = ""
     is_attached: bool = False
@@ -350,7 +353,8 @@ class CouncilState(Struct, kw_only=True):
     @property
     def conditions(self) -> dict[str, JobCondition]:
         """The conditions of all jobs that do not simply train or run."""
-        return {key: found for key in self.jobs if (found := self.trouble_of(key))}
+        jobs = self.jobs.items()
+        return {key: found for key, job in jobs if (found := job.condition) and found.reason_code}
 
     def orders_of(self, incident: str) -> IncidentOrders:
         """Return the requests on behalf of an incident."""

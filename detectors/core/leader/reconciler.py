@@ -16,6 +16,7 @@ from typing import Final
 
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.incidents.lifecycle import HOST_OUTAGE_FAULTS
+from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE, Rotation
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.jobs.restart_needs import calls_for_restart
 from detectors.core.leader.nodes.node_controller import NodeController
@@ -41,6 +42,8 @@ class Reconciler:
         self._nodes = nodes
         self._jobs = jobs
         self._queue: deque[str] = deque()
+        #: The failures of a sweep, which need nothing but their end.
+        self._counted = Rotation(QUEUED_AT_ONCE)
 
     def start_over(self) -> None:
         """Begin the next pass with the most urgent incidents: a hold on them has ended."""
@@ -56,13 +59,16 @@ class Reconciler:
         decisions += self.settle(now)
         if not self._queue:
             faults = (name for names in self._known.node_faults.values() for name in names)
-            names = dict.fromkeys([*store.open, *faults])
+            own = (name for name, found in store.open.items() if not found.details.counted_in)
+            names = dict.fromkeys([*own, *faults])
             self._queue += sorted(
                 names, key=lambda name: not calls_for_restart(store.incidents[name])
             )
         due = dict.fromkeys(self._jobs.restart_causes[: INCIDENTS_AT_ONCE // 2])
         while self._queue and len(due) < INCIDENTS_AT_ONCE:
             due[self._queue.popleft()] = None
+        counted = (name for name, found in store.open.items() if found.details.counted_in)
+        due |= dict.fromkeys(self._counted.take(counted))
         decisions += self.settle(now, filter(None, map(store.incidents.get, due)))
         for repair in self._nodes.wanted_repairs(now):
             decisions += self._submit([repair], now)
@@ -75,16 +81,24 @@ class Reconciler:
         waiting = deque(woken)
         while store.unannounced or store.just_closed or waiting:
             if store.unannounced:
-                decisions += self._announce(*store.unannounced.pop(0), now)
+                incident, consequences = store.unannounced.pop(0)
+                decisions += self._announce(incident, consequences, now)
+                self._note_jobs(incident)
             elif store.just_closed:
                 incident = store.just_closed.pop()
                 self._nodes.note_closed(incident, now)
+                self._note_jobs(incident)
                 decisions += self._refresh_nodes(incident, now)
             elif (incident := waiting.popleft()).confirmed_t is not None:
                 decisions += self._reconcile(incident, now)
         for release in self._nodes.wanted_releases(now):
             decisions += self._submit([release], now)
         return decisions
+
+    def _note_jobs(self, incident: Incident) -> None:
+        listed_on = self._store.cluster.listed_on
+        listed = (key for node in incident.nodes for key in sorted(listed_on.get(node, ())))
+        self._jobs.agenda.note([*incident.jobs, *listed])
 
     def _announce(
         self, incident: Incident, consequences: list[Incident], now: float
@@ -124,8 +138,9 @@ class Reconciler:
 
     def _needs_page(self, incident: Incident, wanted: Sequence[WantedOrder]) -> bool:
         """Return whether the controllers leave something of an incident to people."""
-        if incident.response in ("ignore", "watch") or incident.details.outage is not None:
-            return False  # the first incident of an outage has the alert
+        details = incident.details
+        if incident.response in ("ignore", "watch") or details.outage or details.counted_in:
+            return False  # the first incident of an outage or a sweep has the alert
         if incident.fault in HOST_OUTAGE_FAULTS and self._gate.answer(incident.id, "page", ""):
             return True  # they were told of a milder diagnosis
         if not calls_for_restart(incident):

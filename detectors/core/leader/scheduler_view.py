@@ -259,6 +259,11 @@ class SchedulerViews:
                 if is_found or key not in self._jobs:
                     self._jobs[key] = job
 
+    def changed_jobs(self, before: SchedulerViews) -> list[str]:
+        """Return the keys of the jobs about which these answers differ from earlier ones."""
+        keys = self._jobs | before._jobs
+        return [key for key in keys if self._jobs.get(key) != before._jobs.get(key)]
+
     def is_awaited(self, state: JobState) -> bool:
         """Return whether a scheduler has yet to say what has become of a job."""
         job = self.job(state)

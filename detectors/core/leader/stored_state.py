@@ -3,6 +3,7 @@
 Version 1 had no number, and other states of incidents. Version 2 lacked the outages of jobs and
 their newest restarts. Version 3 lacked the states of jobs, their failure records, the drained
 nodes and the tests of nodes. Version 4 had jobs by name, no table of nodes, and refusals as text.
+Version 12 lacked the ends of jobs, which views repeated.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,6 +13,7 @@ import msgspec
 from msgspec import convert
 from msgspec.structs import replace
 
+from detectors.core.cluster.job_starts import incarnation_of
 from detectors.core.cluster.stored_votes import renamed_details
 from detectors.core.leader.council_state import (
     STATE_VERSION,
@@ -25,11 +27,13 @@ from outrider.incidents import (
     CONFIRMED,
     WITHOUT_EFFECT,
     Incident,
+    JobStop,
     Replace,
     State,
+    StopKind,
 )
 from outrider.model.formats import check_format
-from outrider.model.job_keys import by_key, job_key
+from outrider.model.job_keys import by_key, id_of, job_key
 from outrider.model.recovery.failure_record import FailureRecord
 from outrider.model.recovery.restart_budget import FailureCount
 from outrider.model.refusals import NEEDS_APPROVAL, ActionRefusal, RefusalKind, parse_refusal
@@ -59,7 +63,23 @@ def decode_state(stored: bytes) -> CouncilState:
     state.older_conditions = {}
     state.version = STATE_VERSION
     state.outages = by_key(state.outages, lambda outage: outage.incarnation.rpartition("/")[0])
+    if version < 13:
+        _derive_ends(state)
     return state
+
+
+def _derive_ends(state: CouncilState) -> None:
+    """Find how the ranks of inactive jobs have ended in their outages and conditions."""
+    for key, record in state.jobs.items():
+        if record.is_inactive and not record.listed and (condition := record.condition):
+            kind: StopKind = "finished" if condition.reason_code == "finished" else "stopped"
+            end = JobStop(
+                kind="dead" if key in state.outages else kind,
+                incarnation=incarnation_of(id_of(key), record.attempt, max(0, record.epoch)),
+                seconds=0.0,
+                ranks_left=0,
+            )
+            record.end = (condition.since, end)
 
 
 def _note_finished_removals(state: CouncilState) -> None:

@@ -106,6 +106,10 @@ class Engine:
         """Return how many jobs are known."""
         return len(self.cluster.jobs)
 
+    def jobs_on(self, node: str) -> tuple[str, ...]:
+        """Return the keys of the jobs with a slot on a node, also of ended ones."""
+        return self.cluster.node_jobs.get(node, ())
+
     def epoch_of(self, report: Signal) -> int:
         """Return the epoch of a `job` signal, before it is observed; see `job_starts`."""
         _, payload, _ = validate(report)

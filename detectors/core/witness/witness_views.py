@@ -20,11 +20,18 @@ from outrider.model.job_keys import from_short_form
 VIEW_SECONDS = 1.0
 #: Further views between two regular ones. Each looks at all jobs, and thousands can fail at once.
 EXTRA_VIEWS_MAX = 8
+#: No further one follows once they have looked at so many jobs together.
+EXTRA_JOBS_MAX = 2_000
 #: Nodes listed in a view; more are only counted (`quiet_count`), and the mass-failure circuit
 #: breaker is responsible.
 VIEW_NODES_MAX = 2_000
 #: A node outside the fleet is listed so long after its last heartbeat: beyond any verdict on it.
 OUTSIDER_SECONDS = 600.0
+
+
+def _is_settled(state: JobState) -> bool:
+    """Return whether the leader has recorded the end of a job's ranks."""
+    return state.is_inactive and state.outcome is not None
 
 
 class WitnessViews(Rule):
@@ -71,7 +78,8 @@ class WitnessViews(Rule):
     def along_with(self, decisions: list[Decision], now: float) -> list[WitnessView]:
         """Return a view if one must go with these decisions."""
         may_view = decisions and self._extra_views < EXTRA_VIEWS_MAX
-        if not (may_view and self._has_new_stop(decisions, now)):
+        has_time = self._extra_views * len(self.cluster.jobs) < EXTRA_JOBS_MAX
+        if not (may_view and has_time and self._has_new_stop(decisions, now)):
             return []
         self._extra_views += 1
         return [self._view(now)]
@@ -113,7 +121,7 @@ class WitnessViews(Rule):
         self._viewed_t = now
         self._stops = {}
         for state in self.cluster.jobs.values():
-            if self._exits.is_undecided(state):
+            if _is_settled(state) or self._exits.is_undecided(state):
                 continue
             if (stop := self._stop_of(state, now)) is not None:
                 self._stops[state.key] = stop
@@ -136,7 +144,7 @@ class WitnessViews(Rule):
             jobs={
                 state.key: (state.attempt, state.step)
                 for state in self.cluster.jobs.values()
-                if state.stepping
+                if state.stepping and not _is_settled(state)
             },
             moving=tuple(moving),
             stops=self._stops,
@@ -181,7 +189,8 @@ class WitnessViews(Rule):
         return None if left_t is None else min(max(self._viewed_t - left_t, 0.0), ENDED_SECONDS)
 
     def _known_stop(self, state: JobState) -> StopKind | None:
-        stop = self._stops.get(state.key)
+        is_settled = _is_settled(state)
+        stop = self._stop_of(state, self._viewed_t) if is_settled else self._stops.get(state.key)
         if stop is None or stop.kind == "quiet" or stop.incarnation != state.incarnation:
             return None
         return None if stop.kind == "finished" and state.outcome is None else stop.kind

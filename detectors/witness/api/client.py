@@ -83,6 +83,7 @@ class Client:
     def _request(self, path: str, body: bytes | None, token: str, only: str | None = None) -> Any:
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         failures = []
+        without_ledger: dict[str, str] = {}
         refused = None  # the status with which another program, such as a proxy, has refused
         for member in self._members:
             if only not in (None, member.name):
@@ -110,9 +111,16 @@ class Client:
             why = stated_reason(answer)
             if why is not None and status < 500:
                 raise RefusedError(f"{member.name} refuses: {why}", status)
+            if why is not None and _stated(answer, "part") == "ledger":
+                without_ledger[member.name] = why
             refused = status if status < 500 else refused
             why = why or f"from a program at {member.url} that is not a witness"
             failures.append(f"{member.name}: HTTP {status}, {why}")
+        if without_ledger:
+            raise OutriderError(
+                f"the ledger is down for {', '.join(without_ledger)}, so nothing is decided and no"
+                f" command is taken: {min(without_ledger.values())}"
+            )
         advice = "`outrider doctor` checks the services and the connections"
         text = f"no witness answers: {'; '.join(failures)}; {advice}"
         raise OutriderError(text) if refused is None else RefusedError(text, refused)
@@ -120,8 +128,12 @@ class Client:
 
 def stated_reason(answer: bytes) -> str | None:
     """Return the reason that every refusal of a witness contains; None: there is none."""
+    return _stated(answer, "error")
+
+
+def _stated(answer: bytes, field: str) -> str | None:
     try:
-        return str(msgspec.json.decode(answer)["error"])
+        return str(msgspec.json.decode(answer)[field])
     except (TypeError, KeyError, *UNREADABLE):
         return None
 

@@ -518,7 +518,8 @@ class HttpRoutes:
                 return await handler(request)
             except (Refusal, LedgerError) as error:
                 refusal = self.count_refusal(error)
-                return answer({"error": str(refusal)}, refusal.status, refusal.headers)
+                part = {"part": "ledger"} if isinstance(error, LedgerError) else {}
+                return answer({"error": str(refusal), **part}, refusal.status, refusal.headers)
             except web.HTTPException as error:  # aiohttp's own, mostly a body that is too long
                 self.refused["size" if error.status == 413 else "http"] += 1
                 return answer({"error": error.reason}, error.status)

@@ -17,10 +17,10 @@ class JobEntries:
         self._live = live
         self._holders: dict[str, str] = {}
 
-    def claim(self, job: str) -> str:
-        """Return the entry for a job's description."""
+    def claim(self, job: str) -> list[str]:
+        """Return the entries for a job's description."""
         self._holders[job] = job
-        return job
+        return [job]
 
     def ending(self, job: str) -> list[str]:
         """Return the entries for a job's end. The next job may overwrite its name's at once."""

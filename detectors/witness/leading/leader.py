@@ -17,6 +17,7 @@ import structlog
 from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.core.leader.council_state import CouncilState
+from detectors.core.leader.incidents.quorum import WITNESS_SECONDS
 from detectors.core.leader.orders.gate import FENCE_LEAD_MAX
 from detectors.core.leader.orders.pages import Mute
 from detectors.core.leader.scheduler_view import SchedulerView, SchedulerViews
@@ -34,6 +35,7 @@ from detectors.ledger.protocol import (
     OutboxRow,
     wait_and_clear,
 )
+from detectors.ledger.view_changes import ViewReader
 from detectors.ledger.views import CouncilView, read_leader_state, read_view
 from detectors.witness.engine_runner import EngineRunner, start_of, urgency
 from detectors.witness.leading.ledger_writes import LedgerWrites
@@ -75,7 +77,8 @@ POLL_SECONDS = 0.25
 #: the lease is renewed in time however many faults there are. Seconds. It is longer where a commit
 #: takes long, because each one writes the whole state of the council: at most a sixth of the lease.
 ROUND_SECONDS = 0.2
-#: With a larger state, results of deliveries alone cause a commit only this often, seconds.
+#: With a larger state, results of deliveries and other changes without a decision are looked for
+#: only this often, seconds.
 LARGE_STATE_BYTES = 1 << 20
 RESULTS_SECONDS = 1.0
 #: Times of a recovery alone cause a commit only this often, seconds: each rank moves the time at
@@ -291,6 +294,9 @@ class Leader:
         #: Positions in the ledger up to which votes and jobs were read.
         self._votes_read = 0
         self._jobs_read = 0
+        self._views = ViewReader()
+        #: Witness -> when this term got its newest view, or first expected one.
+        self._viewed_t: dict[str, float] = {}
         #: Numbers of the schedulers' answers that the council has.
         self._views_read: list[int] = []
         self._state = LeaderState(fence=0, council=None, verdicts={}, claims={})
@@ -351,6 +357,13 @@ class Leader:
         if self._council is None or self._advanced_t is None:
             return []
         return self._council.expired_jobs(is_gone, self._clock.monotonic())
+
+    def without_views(self, up: Iterable[str]) -> list[str]:
+        """Return which running witnesses send no views while others do, if this one leads."""
+        now = self._clock.monotonic()
+        self._viewed_t = {name: self._viewed_t.get(name, now) for name in up if self.leading}
+        newest_t = max(self._viewed_t.values(), default=now)
+        return [name for name, t in self._viewed_t.items() if t < newest_t - WITNESS_SECONDS]
 
     def forget_job(self, job: str) -> None:
         """Keep no signals of a job that is over."""
@@ -464,6 +477,7 @@ class Leader:
         self._votes_read = 0
         self._jobs_read = 0
         self._views_read = []
+        self._viewed_t = {}
         self.backlog = VoteBacklog()
         self._advanced_t = None
         self._in_force = stored_commands(council.state)
@@ -505,6 +519,7 @@ class Leader:
         # first vote that concerns it. Commands come after the jobs, too: an approval must find the
         # job that it restarts.
         self._votes_read, votes = await self._ledger.read_votes(self._votes_read)
+        votes = self._views.join(votes)
         controls = await self._ledger.controls(self._jobs_read)
         this_round = LeaderRound([], [], {}, [])
         signals = [*self._new_jobs(controls, now), *self._signals.values()]
@@ -520,6 +535,7 @@ class Leader:
         for command in this_round.commands:
             this_round.decisions += self._filter.observe(council, command.event, now)
         for view in (vote for vote in votes if isinstance(vote, WitnessView)):
+            self._viewed_t[view.witness] = now
             self._recovery_times.add_view(view, self._records, now)
         self.backlog.add(votes)
         await self._count_votes(council, this_round, now)
@@ -535,6 +551,8 @@ class Leader:
         if not self.backlog or self._is_advance_due(now):
             self._advanced_t = now
             this_round.decisions += council.advance(self._clock.monotonic())
+        else:
+            council.note_outlived(self._clock.monotonic())
         finished = {result.decision_id for result in this_round.results}
         this_round.waits = self._waits.changes(self._actions.values(), finished, now)
         has_news = (
@@ -547,10 +565,11 @@ class Leader:
             state = self._encoded(council)
             if is_due or state != self._stored:
                 await self._commit(council, state, this_round)
+            if len(state) > LARGE_STATE_BYTES:
+                self._results_due = self._clock.monotonic() + RESULTS_SECONDS
 
     def _encoded(self, council: CouncilLike) -> bytes:
         """Return the council's state with the commands in force, whose end it must learn of."""
-        council.note_outlived(self._clock.monotonic())
         in_force = self._in_force.values()
         council.state.commands = [(control.kind, control.key, control.body) for control in in_force]
         return encode_state(council.state)
@@ -640,12 +659,10 @@ class Leader:
             writes.add_result(result, self._actions.get(result.decision_id))
         for command in this_round.commands:
             writes.add_command(command.event)
-        for decision in this_round.decisions:
-            writes.add_decision(decision)
-        conditions = council.state.conditions
-        if self.awaits_deliverer:
-            conditions = without_overdue_restarts(conditions)
-        self._holds_page = conditions != council.state.conditions
+        writes.add_decisions(this_round.decisions)
+        derived = council.state.conditions
+        conditions = without_overdue_restarts(derived) if self.awaits_deliverer else derived
+        self._holds_page = conditions != derived
         writes.notify(conditions, lambda name: council.muted_by(name, writes.now))
         commit = Commit(
             term=self.term,
@@ -675,8 +692,6 @@ class Leader:
         await self._ledger.commit(commit, self.holder)
         took = self._clock.monotonic() - now
         self._turn_seconds = min(max(ROUND_SECONDS, 2 * took), self._lease_seconds / 6)
-        if len(state) > LARGE_STATE_BYTES:
-            self._results_due = now + took + RESULTS_SECONDS
         self.commits += 1
         self._stored = state
         self._after_commit(writes, this_round)

@@ -112,6 +112,15 @@ class LedgerWrites:
 
     # --- what the turn brought ---
 
+    def add_decisions(self, decisions: list[Decision]) -> None:
+        """Add the council's decisions. A failure that another incident counts gets no record."""
+        changes = (change for change in decisions if isinstance(change, IncidentChange))
+        counted = {change.incident for change in changes if change.details.counted_in}
+        counted -= self.records.keys()
+        for decision in decisions:
+            if not (isinstance(decision, IncidentChange) and decision.incident in counted):
+                self.add_decision(decision)
+
     def add_decision(self, decision: Decision) -> None:
         """Add a decision of the council."""
         match decision:

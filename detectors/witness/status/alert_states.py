@@ -22,8 +22,8 @@ _OVERDUE: Final = ("restarting", "failed", "no_effect")
 
 
 def is_notable(record: IncidentRecord) -> bool:
-    """Return whether operators should know of an incident. One of an outage has its alert."""
-    is_own = record.response in NOTIFY and record.details.outage is None
+    """Return whether operators should know of an incident. The first of its kind has the alert."""
+    is_own = record.response in NOTIFY and not (record.details.outage or record.details.counted_in)
     return bool(record.out_of_service) or (record.state in CONFIRMED and is_own)
 
 

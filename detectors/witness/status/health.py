@@ -38,6 +38,10 @@ class ServiceFacts:
     witnesses: Mapping[str, bool] = field(default_factory=dict)
     has_leader: bool = True
     has_deliverer: bool = True
+    #: Witness -> why its votes are not written.
+    unwritten: Mapping[str, str] = field(default_factory=dict)
+    #: Why a write was set aside recently; empty: none was.
+    set_aside: str = ""
     reports: Mapping[str, ServiceReport] = field(default_factory=dict)
     #: Those that the site file sends to nobody.
     unreached_severities: Collection[str] = ()
@@ -56,7 +60,8 @@ def judge_health(
     alerts: Iterable[IncidentAlert],
 ) -> SiteHealth:
     """Return the verdict. `incidents`: how many open ones need attention; `alerts`: theirs."""
-    problems = [*_of_services(services), *_of_configuration(services), *_of_jobs(jobs)]
+    problems = [*_of_ledger(services), *_of_services(services)]
+    problems += (*_of_configuration(services), *_of_jobs(jobs))
     if not coverage.is_complete:
         problems.append(
             HealthProblem(
@@ -79,6 +84,24 @@ def judge_health(
         )
     problems.sort(key=lambda problem: -HEALTH_STATES.index(problem.state))
     return SiteHealth(problems[0].state if problems else "healthy", tuple(problems))
+
+
+def _of_ledger(services: ServiceFacts) -> Iterator[HealthProblem]:
+    if services.unwritten:
+        up = {name for name, is_up in services.witnesses.items() if is_up}
+        can_decide = 2 * len(up - services.unwritten.keys()) > len(services.witnesses)
+        name, why = min(services.unwritten.items())
+        text = f"the ledger takes no votes of {', '.join(sorted(services.unwritten))}"
+        yield HealthProblem(
+            HealthCheck.LEDGER,
+            "degraded" if can_decide else "failing",
+            f"{text} ({why})" if can_decide else f"{text}: nothing is decided ({why})",
+            f"see `ledger_unreachable` in the log of {name}, and the ledger's disk or quota",
+        )
+    if services.set_aside:
+        text = f"the ledger cannot take a write, which was set aside ({services.set_aside})"
+        fix = "see `write_set_aside` in the witnesses' logs"
+        yield HealthProblem(HealthCheck.LEDGER, "degraded", text, fix)
 
 
 def _of_services(services: ServiceFacts) -> Iterator[HealthProblem]:

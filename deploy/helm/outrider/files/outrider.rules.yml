@@ -993,6 +993,28 @@ groups:
     annotations:
       summary: 'Half of the witnesses or more are down: no fault is confirmed.'
       runbook: outrider explain OutriderNoQuorum
+  - alert: OutriderNoVotes
+    expr: avg(outrider_witness_votes_unwritable) >= 0.5
+    for: 1m
+    labels:
+      severity: critical
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: 'The ledger takes no votes of half of the witnesses or more: no fault is decided.'
+      runbook: outrider explain OutriderNoVotes
+  - alert: OutriderWriteSetAside
+    expr: max(increase(outrider_witness_writes_set_aside_total[10m])) > 0
+    for: 1m
+    labels:
+      severity: warning
+      level: monitor
+      cluster: cluster
+      source: rules
+    annotations:
+      summary: The ledger can never take a vote, an order or a job, so a fault may be missed.
+      runbook: outrider explain OutriderWriteSetAside
   - alert: OutriderTwoLeaders
     expr: sum(outrider_witness_leader) > 1
     for: 2m

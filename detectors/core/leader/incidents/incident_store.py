@@ -41,6 +41,7 @@ from outrider.incidents import (
     with_job_name,
 )
 from outrider.metrics import TENANT_LABELS
+from outrider.model.recovery.failure_record import FailureRecord
 from outrider.signals import NO_SERIES, Subject
 
 #: Ids of dropped incidents remembered: a fault that returns needs a new id, or no one is notified.
@@ -88,6 +89,7 @@ class IncidentStore:
         self.unannounced: list[tuple[Incident, list[Incident]]] = []
         self.just_closed: list[Incident] = []
         self._ordered = known.recovery
+        self._with_failures = {key for key, job in known.jobs.items() if job.first_failures}
         self._index = OpenIndex()
         for incident in self.open.values():
             self._index.update(incident)
@@ -160,6 +162,20 @@ class IncidentStore:
         outage = self.known.outages.get(state.key)
         is_stuck = outage and (outage.incarnation, outage.kind) == (state.incarnation, "hang")
         return not is_stuck or incident.fault == "gpu.ecc_contained"
+
+    def failure_record(self, job: str) -> FailureRecord:
+        """Return which nodes of a job have failed first. Its record begins with this call."""
+        record = self.known.job(job)
+        record.first_failures = record.first_failures or FailureRecord()
+        self._with_failures.add(job)
+        return record.first_failures
+
+    def failure_records(self) -> dict[str, FailureRecord]:
+        """Return those of all jobs that have one."""
+        jobs = self.known.jobs
+        self._with_failures = {key for key in self._with_failures if key in jobs}
+        keys = sorted(self._with_failures)
+        return {key: found for key in keys if (found := jobs[key].first_failures)}
 
     def moving_to(self, node: str) -> list[JobState]:
         """Return the jobs whose restart under way moves a slot to a node."""
@@ -516,14 +532,14 @@ class IncidentStore:
             successor: what has started in its place. Incidents about machines wait for its steps.
         """
         decisions: list[Decision] = []
-        for incident in list(self.open.values()):
+        for incident in map(self.open.__getitem__, self._index.about_job(job)):
             if job not in incident.jobs and incident.subject.job != job:
                 continue
             incident.jobs.pop(job, None)
             was_restarted = incident.restarted.pop(job, None) is not None
             is_released = bool(incident.nodes) and not not_released(incident, incident.nodes)
             is_handled = (was_restarted or is_released) and successor is None
-            is_done = is_about_job(incident) or is_handled
+            is_done = (is_about_job(incident) or is_handled) and not incident.details.is_sweep
             if is_done and not incident.jobs:
                 state = State.REFUTED if incident.state is State.SUSPECTED else State.RESOLVED
                 decisions += self.close(incident, state, reason, now)
@@ -546,7 +562,11 @@ class IncidentStore:
         if reason:
             because = f": {reason}" if reason not in incident.explanation else ""
             incident.explanation = f"{incident.explanation}; {state.value}{because}"
-        return [incident.change(now, state.value)]
+        change = incident.change(now, state.value)
+        if incident.details.counted_in:  # nobody reads these, and thousands are stored
+            incident.evidence = []
+            incident.explanation = ""
+        return [change]
 
     def drop_oldest(self, closed_max: int) -> None:
         """Keep only the ids of older closed incidents, unless a node or a vote still needs them.
@@ -568,7 +588,7 @@ class IncidentStore:
             if found.details.left_to_owner and found.subject.job not in known.jobs
         ]
         if not dropped and len(closed) > closed_max:
-            dropped = sorted(closed, key=lambda found: found.changed_t)[: -(closed_max * 3 // 4)]
+            dropped = sorted(closed, key=_worth)[: -(closed_max * 3 // 4)]
         if not dropped:
             return
         for incident in dropped:
@@ -635,6 +655,10 @@ class IncidentStore:
         incident.nodes = [subject.node] if subject.node else []
         self.add(incident, now)
         return incident
+
+
+def _worth(closed: Incident) -> tuple[bool, float]:
+    return closed.details.counted_in is None, closed.changed_t
 
 
 def _gpu_of(subject: Subject) -> str | int | None:

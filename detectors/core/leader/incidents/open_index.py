@@ -16,11 +16,13 @@ class OpenIndex:
         self.on_node: dict[str, dict[str, None]] = {}
         self._by_job: dict[str, dict[str, None]] = {}
         self._effects_on_job: dict[str, dict[str, None]] = {}
+        self._by_subject: dict[str, dict[str, None]] = {}
         self._multi_node: dict[str, None] = {}
         #: Incident -> its number, which grows, and the nodes and jobs that have an entry of it.
         self._numbers: dict[str, int] = {}
         self._nodes: dict[str, list[str]] = {}
         self._jobs: dict[str, set[str]] = {}
+        self._subjects: dict[str, set[str]] = {}
         self._next = 0
 
     def update(self, incident: Incident) -> None:
@@ -37,6 +39,9 @@ class OpenIndex:
             self._nodes[name] = list(incident.nodes)
             for node in incident.nodes:
                 self.on_node.setdefault(node, {})[name] = None
+        if (subject := incident.subject.job) is not None:
+            self._subjects.setdefault(name, set()).add(subject)
+            self._by_subject.setdefault(subject, {})[name] = None
         jobs = self._jobs.setdefault(name, set())
         for job in incident.jobs.keys() - jobs:
             jobs.add(job)
@@ -51,6 +56,7 @@ class OpenIndex:
             return
         self._multi_node.pop(name, None)
         self._leave(self.on_node, self._nodes.pop(name, []), name)
+        self._leave(self._by_subject, self._subjects.pop(name, ()), name)
         jobs = self._jobs.pop(name)
         self._leave(self._by_job, jobs, name)
         self._leave(self._effects_on_job, jobs, name)
@@ -70,6 +76,11 @@ class OpenIndex:
     def of_job(self, job: str) -> list[str]:
         """Return the incidents that touch a job, or did."""
         return list(self._by_job.get(job, ()))
+
+    def about_job(self, job: str) -> list[str]:
+        """Return those, and the ones whose subject names it or did, oldest first."""
+        found = self._by_job.get(job, {}) | self._by_subject.get(job, {})
+        return sorted(found, key=self._numbers.__getitem__)
 
     def causes(self, incident: Incident) -> list[str]:
         """Return the incidents that may explain one (see `causality.explains`), oldest first."""

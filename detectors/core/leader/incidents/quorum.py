@@ -108,6 +108,7 @@ class ReceivedView:
     view: WitnessView
     quiet: frozenset[str]
     unheard: frozenset[str]
+    moving: frozenset[str] = frozenset()
 
 
 class Quorum:
@@ -130,11 +131,18 @@ class Quorum:
         self.views: dict[str, ReceivedView] = {}
         self.dissenters: dict[str, float] = {}
 
-    def add_view(self, view: WitnessView, now: float) -> None:
-        """Keep a witness's view."""
+    def add_view(self, view: WitnessView, now: float) -> list[str]:
+        """Keep a witness's view. Return the jobs that have stopped, ended or moved again in it."""
+        before = self.views.get(view.witness)
         self.views[view.witness] = ReceivedView(
-            now, view, frozenset(view.quiet), frozenset(view.unheard)
+            now, view, frozenset(view.quiet), frozenset(view.unheard), frozenset(view.moving)
         )
+        stops = before.view.stops if before else {}
+        return sorted(stops.keys() - view.stops.keys()) + [
+            job
+            for job, stop in view.stops.items()
+            if not (old := stops.get(job)) or (old.kind, old.is_end) != (stop.kind, stop.is_end)
+        ]
 
     def expect(self, witnesses: set[str], now: float) -> None:
         """Expect views of witnesses that the last leader had seen, to notice their loss."""

@@ -29,7 +29,7 @@ class AttemptProgress:
 
     def is_moving(self, state: JobState) -> bool:
         """Return whether any witness sees a job make progress."""
-        return any(state.key in seen.view.moving for seen in self._views.values())
+        return any(state.key in seen.moving for seen in self._views.values())
 
     def is_starting(self, state: JobState) -> bool:
         """Return whether steps are expected of an attempt, and it has finished none.

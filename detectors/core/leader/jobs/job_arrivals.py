@@ -99,6 +99,7 @@ class JobArrivals:
             state.owner = JobOwner(user=job.user, namespace=job.namespace)
             state.is_inactive = record.is_inactive
             self._known.jobs[job.key] = record
+            self._jobs.agenda.note([job.key])
             self._listed |= dict.fromkeys(job.aliases, job.key)
             for node in job.nodes:
                 self._cluster.listed_on.setdefault(node, set()).add(job.key)
@@ -159,11 +160,13 @@ class JobArrivals:
         record.namespace = state.owner.namespace or record.namespace
         record.jobset = state.owner.jobset or record.jobset
         record.is_attached |= not state.is_plain
+        self._jobs.agenda.note([state.key])
         if state.attempt > record.attempt:
             record.attempt = state.attempt
             record.began_t = state.attempt_start_t
             record.is_inactive = False
             record.stopped_by = ""
+            record.end = None
         elif state.attempt == record.attempt:
             state.attempt_start_t = record.began_t
             state.is_inactive = record.is_inactive

@@ -1,9 +1,9 @@
 """The reconciliation loop that brings each job back to training on healthy nodes.
 
-It is level-triggered, like a Kubernetes controller. Each pass collects the facts about every job
-that is not training normally (`job_facts`), derives its state and next step (`job_states`), and
-asks for that step (`job_orders`). A lost, late or repeated report changes when it acts, but not
-the final state. The cost of a pass grows with the number of jobs, not with their ranks.
+It is level-triggered, like a Kubernetes controller. Each pass collects the facts about the jobs
+that are due (`job_agenda`) and do not train normally (`job_facts`), derives their states and next
+steps (`job_states`), and asks for those steps (`job_orders`). A lost, late or repeated report
+changes when it acts, but not the final state.
 """
 
 import shlex
@@ -22,6 +22,7 @@ from detectors.core.leader.incidents.causality import (
     is_program_error,
 )
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
+from detectors.core.leader.jobs.job_agenda import JobAgenda
 from detectors.core.leader.jobs.job_facts import FactFinder
 from detectors.core.leader.jobs.job_orders import JobOrders
 from detectors.core.leader.jobs.job_states import ControllerStep, JobFacts, derive, is_outage
@@ -29,6 +30,7 @@ from detectors.core.leader.jobs.node_suspects import NodeSuspects
 from detectors.core.leader.jobs.outages import STOP_FAULTS, Outages
 from detectors.core.leader.jobs.restart_needs import RestartNeeds, calls_for_restart
 from detectors.core.leader.jobs.successors import Successors
+from detectors.core.leader.jobs.sweeps import Sweeps
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
@@ -82,6 +84,9 @@ class JobController:
         self.orders = JobOrders(store, gate, nodes, self.needs, self._finder, self.progress)
         #: The incident of each job whose next step was a restart at the end of the last pass.
         self.restart_causes: list[str] = []
+        self.agenda = JobAgenda(store.known, store.cluster)
+        self._sweeps = Sweeps(store)
+        self._due: list[str] = []
         self._known = store.known
         self._nodes = nodes
         self._policy = store.policy
@@ -93,6 +98,7 @@ class JobController:
     def observe(self, now: float) -> list[Decision]:
         """Begin and end the outages of jobs."""
         self.suspects.advance(now)
+        self._due = self.agenda.next_pass()
         decisions: list[Decision] = []
         for state in self._in_trouble():
             record = self._known.job(state.key)
@@ -118,6 +124,7 @@ class JobController:
             record = self._known.job(state.key)
             if self.progress.is_moving(state):
                 record.stopped_by = ""
+                record.end = None
             elif incident and facts.stop and not facts.is_stalled:
                 record.stopped_by = record.stopped_by or incident.id
             if self._has_told_owner(state, condition, facts) or self._is_over(facts):
@@ -131,6 +138,7 @@ class JobController:
                 self.restart_causes.append(incident.id)
             self._set_condition(state, condition, facts)
             decisions += self.outages.show(state, condition, now)
+        self.agenda.keep(self._due)
         return decisions
 
     def has_expired(
@@ -198,16 +206,11 @@ class JobController:
         return facts.scheduler_state == "gone" and facts.stop.seconds > self._policy.wait_seconds
 
     def _in_trouble(self) -> list[JobState]:
-        """Return the jobs that do not simply train, but for those that were given up before."""
-        stopped = {key for seen in self._quorum.views.values() for key in seen.view.stops}
-        listed_on = self._store.cluster.listed_on
-        on_broken_nodes = (listed_on.get(node, ()) for node in self._known.node_faults)
-        found = stopped.union(self.outages.jobs, *on_broken_nodes)
+        """Return the due jobs that do not simply train, but for those that were given up before."""
         return [
             state
-            for key, state in sorted(self._store.cluster.jobs.items())
-            if key in found or not self._is_steady(state)
-            if not (state.is_inactive and self._is_final(state))
+            for state in filter(None, map(self._store.cluster.jobs.get, self._due))
+            if not (self._is_steady(state) or (state.is_inactive and self._is_final(state)))
         ]
 
     def _is_steady(self, state: JobState) -> bool:
@@ -218,6 +221,9 @@ class JobController:
             return False
         if (
             record.restart_of(state.attempt)
+            or state.key in self.outages.jobs
+            or any(state.key in seen.view.stops for seen in self._quorum.views.values())
+            or (record.listed and self._known.node_faults.keys() & record.listed.nodes)
             or self._store.is_open_on(state.key)
             or self.progress.is_starting(state)
         ):
@@ -266,6 +272,8 @@ class JobController:
             is_over = facts.is_given_up or condition.reason_code in WITHOUT_RANKS or not is_wanted
             state.is_inactive = self._known.job(state.key).is_inactive = is_over
         self._known.job(state.key).condition = condition
+        if state.is_inactive:
+            self.outages.record_end(state, facts.now)
 
     def give_up(
         self,
@@ -326,6 +334,7 @@ class JobController:
                 self._known.job(state.key).stopped_by = fault.id
         if is_program_error(incident) and not self._asks_for_restarts(state, incident, now):
             incident.details.left_to_owner = True
+            decisions = self._sweeps.note_failure(incident, state, now)
         else:
             decisions = self.suspects.note_failure(incident, state, now)
         if is_exit(incident):  # also if only the job's launchers restart it
@@ -394,6 +403,8 @@ class JobController:
             decisions = self._store.close(incident, State.RESOLVED, f"{what} was refused", now)
             self._forget_refusal(incident, now)
             return decisions
+        if incident.details.is_sweep:
+            return self._sweeps.follow(incident, now)
         if incident.details.left_to_owner and now >= incident.changed_t + NOTICE_SECONDS:
             job = str(incident.subject.job)
             if not self.orders.affected_jobs(incident) and job not in self.outages.jobs:
@@ -427,8 +438,10 @@ class JobController:
         """Resolve the incidents whose jobs train again."""
         for key, (attempt, step) in view.jobs.items():
             state = self._store.cluster.jobs.get(key)
-            if state and state.attempt == attempt and _is_of_this_start(view, state):
+            is_first = state and state.attempt == attempt and not self.progress.has_steps(state)
+            if state and is_first and _is_of_this_start(view, state):
                 self._known.job(key).failures.note_step(attempt, step, now)
+                self.agenda.note([key])
         decisions: list[Decision] = []
         for incident in list(self._store.open.values()):
             if incident.state in CONFIRMED and self._trains_again(incident, view, now):
@@ -492,6 +505,7 @@ class JobController:
         if (state := store.cluster.jobs.get(action.about)) is None:  # state 1 names no job
             return store.progress(incident, State.RECOVERING, now) if is_under_way else []
         record = self._known.job(state.key)
+        self.agenda.note([state.key])
         code = result.detail.reason_code or ""
         error = result.detail.error
         scheduled = self._nodes.schedulers.job(state)

@@ -19,7 +19,7 @@ from outrider.catalogue import FAULTS
 from outrider.catalogue.message_book import MessageBook
 from outrider.incidents import Decision, Incident, State
 from outrider.model.node_conditions import ServiceState
-from outrider.model.recovery.failure_record import FailureRecord, NodeFailure, Relocation
+from outrider.model.recovery.failure_record import NodeFailure, Relocation
 from outrider.signals import Subject
 
 NAMED: Final = "node.repeated_failures"
@@ -76,7 +76,7 @@ class NodeSuspects:
             ranks = state.node_ranks.get(min(newcomers), ())
             has_waited = now - state.attempt_start_t >= PEER_WAIT_SECONDS
             is_unseen = has_waited and state.rank_phase.keys().isdisjoint(ranks)
-        record = job.first_failures = job.first_failures or FailureRecord()
+        record = self._store.failure_record(state.key)
         record.window_seconds = window_seconds
         failure = NodeFailure(
             min(newcomers) if is_unseen else node,
@@ -161,9 +161,8 @@ class NodeSuspects:
 
     def advance(self, now: float) -> None:
         """Name the nodes that their failures have stayed with."""
-        for key, job in self._known.jobs.items():
-            record = job.first_failures
-            if record and record.relocation and (state := self._store.cluster.jobs.get(key)):
+        for key, record in self._store.failure_records().items():
+            if record.relocation and (state := self._store.cluster.jobs.get(key)):
                 steps = self._progress.steps(state, now)
                 if steps and (moved := record.stayed_behind(steps.seconds)):
                     self._name(state.name, moved, steps.seconds, now)

@@ -17,6 +17,7 @@ from detectors.core.cluster.job_stops import pause_seconds
 from detectors.core.leader.council_state import Outage
 from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
+from detectors.core.leader.incidents.quorum import ReceivedView
 from detectors.core.leader.jobs.job_ends import lacks_exits, unheard_end
 from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS
 from detectors.core.leader.modes import mode_of
@@ -37,7 +38,6 @@ from outrider.incidents import (
     OutageChange,
     State,
     StopKind,
-    WitnessView,
     vote_key,
 )
 from outrider.model.job_keys import name_of
@@ -198,15 +198,30 @@ class Outages:
     def _heard_stops(
         self, state: JobState, now: float, since: float = float("-inf")
     ) -> list[JobStop]:
-        return [
-            msgspec.structs.replace(stop, seconds=stop.seconds + now - received.arrived)
-            for witness, received in self._quorum.views.items()
-            if (stop := received.view.stops.get(state.key)) is not None
-            and stop.incarnation == state.incarnation
-            and received.arrived > since
-            and self._quorum.is_up(witness, now)
-            and (stop.kind != "failed" or self._needs_all_ranks(state))
-        ]
+        """Return the stops in fresh views. They leave out an end that the job's record has."""
+        stops = []
+        for witness, received in self._quorum.views.items():
+            t, stop = received.arrived, received.view.stops.get(state.key)
+            if stop is None and state.key not in received.moving:
+                t, stop = self._known.job(state.key).end or (t, None)
+            if (
+                stop is not None
+                and stop.incarnation == state.incarnation
+                and received.arrived > since
+                and self._quorum.is_up(witness, now)
+                and (stop.kind != "failed" or self._needs_all_ranks(state))
+            ):
+                stops.append(msgspec.structs.replace(stop, seconds=stop.seconds + now - t))
+        return stops
+
+    def record_end(self, state: JobState, now: float) -> None:
+        """Record how the ranks of a job that is over have ended: views will not repeat that."""
+        record = self._known.job(state.key)
+        stop = self._most_informative(self._heard_stops(state, now))
+        if stop is not None and stop.is_end:
+            end = msgspec.structs.replace(stop, seconds=0.0)
+            if record.end is None or record.end[1] != end:
+                record.end = (now - stop.seconds, end)
 
     def _unheard_end(self, state: JobState, stops: list[JobStop], now: float) -> JobStop | None:
         """Return how a job has ended, if most witnesses have neither its exits nor its steps."""
@@ -292,11 +307,11 @@ class Outages:
         job = self._nodes.schedulers.job(state)
         if job is not None and job.has_no_ranks and not state.is_busy:
             return False
-        return sum(state.key in view.moving for view in self._views_up(now)) >= self._quorum.needed
+        return sum(state.key in seen.moving for seen in self._views_up(now)) >= self._quorum.needed
 
-    def _views_up(self, now: float) -> list[WitnessView]:
+    def _views_up(self, now: float) -> list[ReceivedView]:
         views = self._quorum.views.items()
-        return [received.view for witness, received in views if self._quorum.is_up(witness, now)]
+        return [received for witness, received in views if self._quorum.is_up(witness, now)]
 
     def _end(self, job: str, reason: str, now: float) -> list[Decision]:
         outage = self.jobs.pop(job)
@@ -450,6 +465,9 @@ class Outages:
         if outage is None or outage.given_up:
             return []
         incident = self._store.open.get(outage.incident)
+        carrier = ""
+        if incident is not None and incident.state in CONFIRMED:
+            carrier = incident.details.counted_in or incident.id
         shown = JobOutage(
             job=self._name(state),
             launch=state.launch,
@@ -459,14 +477,14 @@ class Outages:
             reason_code=condition.reason_code,
             why=condition.why + self._newest_failure(state, outage),
             advice=condition.advice,
-            incident=incident.id if incident is not None and incident.state in CONFIRMED else "",
+            incident=carrier,
             state=condition.state,
             until=condition.until,
         )
         if shown == outage.shown:
             return []
         outage.shown = shown
-        if incident is None or not shown.incident:
+        if incident is None or carrier != incident.id:
             return []
         is_observed = (
             mode_of(self._policy, OUTAGE_FAULT, [state]) == "observe" and not self._policy.notify

@@ -364,7 +364,7 @@ class NodeController:
             table.pop(node, None)
         if node in ordered.safety.unfit_spares:
             ordered.safety.unfit_spares.remove(node)
-        for record in filter(None, (job.first_failures for job in known.jobs.values())):
+        for record in self._store.failure_records().values():
             record.forget(node)
         self.table.spares.note_release(
             node, incident, self._store.moving_to, refills=self._store.policy.refill_spares

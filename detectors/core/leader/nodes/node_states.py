@@ -213,7 +213,7 @@ class NodeStateKeeper:
     def _suspects(self, now: float) -> set[str]:
         return {
             node
-            for job in self._known.jobs.values()
-            if job.first_failures is not None and not job.is_inactive
-            for node in job.first_failures.suspects(now)
+            for key, record in self._store.failure_records().items()
+            if not self._known.jobs[key].is_inactive
+            for node in record.suspects(now)
         }

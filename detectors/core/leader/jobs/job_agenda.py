@@ -1,0 +1,76 @@
+"""Choose the jobs that one pass of the controller looks at, so that its cost is bounded.
+
+A job is looked at when a fact about it has changed, and again while it is in trouble. All jobs also
+take turns, so a change that nobody has noted is late, but not lost.
+"""
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+from detectors.core.cluster.state import ClusterState
+from detectors.core.leader.council_state import CouncilState
+
+#: Up to so many jobs, each pass looks at all of them.
+ALL_JOBS_MAX: Final = 250
+#: Jobs that a pass takes from each queue.
+QUEUED_AT_ONCE: Final = 50
+
+
+class Rotation:
+    """Hands out the keys of a table in turn, a bounded number at a time."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._left: list[str] = []
+
+    def take(self, keys: Iterable[str]) -> list[str]:
+        """Return the next keys. Some may have left the table since the round began."""
+        self._left = self._left or list(keys)
+        taken = self._left[: self._count]
+        del self._left[: self._count]
+        return taken
+
+
+class JobAgenda:
+    """The queues of jobs. Those that Outrider brings back never wait behind the others."""
+
+    def __init__(self, known: CouncilState, cluster: ClusterState) -> None:
+        self._known = known
+        self._cluster = cluster
+        #: Whether they are brought back -> the keys of jobs, oldest first.
+        self._changed: dict[bool, dict[str, None]] = {True: {}, False: {}}
+        self._troubled: dict[bool, dict[str, None]] = {True: {}, False: {}}
+        self._all = Rotation(QUEUED_AT_ONCE)
+        self.keep(known.jobs)
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether changes have had no room in the last pass, or have come since."""
+        return len(self._cluster.jobs) > ALL_JOBS_MAX and any(self._changed.values())
+
+    def note(self, keys: Iterable[str]) -> None:
+        """Note that facts about jobs have changed."""
+        for key in keys:
+            self._changed[self._is_brought_back(key)][key] = None
+
+    def keep(self, keys: Iterable[str]) -> None:
+        """Queue those jobs again whose state can change by time alone."""
+        for key in keys:
+            if self._known.trouble_of(key) and not self._known.jobs[key].is_inactive:
+                self._troubled[self._is_brought_back(key)][key] = None
+
+    def next_pass(self) -> list[str]:
+        """Take the keys for one pass, in their order."""
+        jobs = self._cluster.jobs
+        is_small = len(jobs) <= ALL_JOBS_MAX
+        due = set(jobs if is_small else self._all.take(jobs))
+        for queue in (*self._changed.values(), *self._troubled.values()):
+            for key in list(islice(queue, None if is_small else QUEUED_AT_ONCE)):
+                del queue[key]
+                due.add(key)
+        return sorted(due)
+
+    def _is_brought_back(self, key: str) -> bool:
+        record = self._known.jobs.get(key)
+        return record is not None and (record.is_attached or record.restart is not None)
