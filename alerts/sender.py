@@ -124,18 +124,18 @@ def make_session(ca_file: str = "", connections: int = 64) -> aiohttp.ClientSess
     return aiohttp.ClientSession(connector=connector, trust_env=False)
 
 
-async def read_text(answer: aiohttp.ClientResponse) -> str:
-    """Return the whole body as text.
+class AnswerTooLargeError(aiohttp.ClientPayloadError):
+    """A body is larger than `ANSWER_BYTES_MAX`."""
 
-    Raises:
-        aiohttp.ClientPayloadError: it is larger than `ANSWER_BYTES_MAX`.
-    """
+
+async def read_text(answer: aiohttp.ClientResponse) -> str:
+    """Return the whole body as text. Raises AnswerTooLargeError."""
     body = bytearray()
     async for chunk in answer.content.iter_any():
         body += chunk
         if len(body) > ANSWER_BYTES_MAX:
             limit = ANSWER_BYTES_MAX >> 20
-            raise aiohttp.ClientPayloadError(f"the answer is larger than {limit} MiB")
+            raise AnswerTooLargeError(f"the answer is larger than {limit} MiB")
     return body.decode("utf-8", "replace")
 
 

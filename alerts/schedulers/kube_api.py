@@ -5,6 +5,7 @@ replaces lists as a whole, so patches carry the `resourceVersion` that was read:
 changed the object in between, the server answers 409 and the change is computed again.
 """
 
+import asyncio
 import contextlib
 import json
 import time
@@ -15,8 +16,9 @@ import aiohttp
 
 from alerts.schedulers.base import SchedulerError
 from alerts.secret_files import read_token
-from alerts.sender import make_session, read_text, retry_after_seconds
+from alerts.sender import AnswerTooLargeError, make_session, read_text, retry_after_seconds
 from outrider.base.json_types import JsonObject
+from outrider.base.streams import lines_of
 from outrider.base.system.kubernetes import (
     LIST_CHUNKS_MAX,
     LIST_LIMIT,
@@ -34,6 +36,8 @@ __all__ = ["LIST_CHUNKS_MAX", "LIST_LIMIT", "Conflict", "Expired", "KubeApi", "M
 
 #: Attempts after conflicts. A node's status changes every few seconds, its spec rarely.
 CONFLICTS_MAX: Final = 8
+#: Objects in a chunk of a list whose usual chunk is too large. The server takes 3 MiB for one.
+LARGE_OBJECTS_AT_ONCE: Final = "16"
 MERGE: Final = "application/merge-patch+json"
 STRATEGIC: Final = "application/strategic-merge-patch+json"
 
@@ -55,7 +59,7 @@ class Missing(SchedulerError):
 
 
 class Expired(Exception):
-    """HTTP 410: the server no longer has the watch's resource version; list again."""
+    """A watch cannot be continued, such as after HTTP 410; list again."""
 
 
 class KubeApi:
@@ -84,7 +88,14 @@ class KubeApi:
         """Yield the objects of each chunk of a list, with its resource version."""
         listing = Listing(query)
         while listing.query is not None:
-            chunk = await self._request("GET", path, query=listing.query)
+            try:
+                chunk = await self._request("GET", path, query=listing.query)
+            except SchedulerError as error:
+                is_too_large = isinstance(error.__cause__, AnswerTooLargeError)
+                if not is_too_large or listing.query["limit"] == LARGE_OBJECTS_AT_ONCE:
+                    raise
+                listing.query["limit"] = LARGE_OBJECTS_AT_ONCE
+                continue
             with _malformed_responses(path):
                 items = listing.read(chunk)
             yield items, listing.version
@@ -149,7 +160,7 @@ class KubeApi:
         """Yield events since `version` for at most `seconds`, or until the server stops.
 
         Raises:
-            Expired: the server no longer has `version`; list again.
+            Expired: the server no longer has `version`, or the watch has broken; list again.
         """
         assert self._session is not None
         parameters = {
@@ -158,39 +169,36 @@ class KubeApi:
             "timeoutSeconds": str(max(1, int(seconds))),
             **query,
         }
-        timeout = aiohttp.ClientTimeout(total=seconds, connect=self._seconds)
         try:
-            async with self._session.get(
-                self._url + path,
-                params=parameters,
-                headers=self._headers(),
-                timeout=timeout,
-                allow_redirects=False,
-            ) as answer:
-                if answer.status == 410:
-                    raise Expired
-                if answer.status != 200:
-                    raise _error(answer.status, await read_text(answer), path)
-                async for line in answer.content:
-                    event = load_json(line)
-                    status = event["object"]
-                    if event["type"] == "ERROR":
-                        if status.get("code") == 410:
-                            raise Expired
-                        raise _error(int(status.get("code", 500)), json.dumps(status), path)
-                    yield event["type"], status
-        except (
-            TimeoutError,
-            aiohttp.ClientError,
-            OSError,
-            ValueError,
-            LookupError,
-            TypeError,
-            AttributeError,
-        ):
-            # A watch may break at any time, even within a line, or send invalid events. The
-            # caller lists again.
+            async with asyncio.timeout(self._seconds):
+                answer = await self._session.get(
+                    self._url + path,
+                    params=parameters,
+                    headers=self._headers(),
+                    allow_redirects=False,
+                )
+                text = "" if answer.status == 200 else await read_text(answer)
+        except (TimeoutError, aiohttp.ClientError, OSError) as error:
+            raise _unreachable(error) from None
+        if answer.status != 200:
+            raise Expired if answer.status == 410 else _error(answer.status, text, path)
+        lines = lines_of(answer.content.iter_any())
+        until = asyncio.get_running_loop().time() + seconds
+        try:
+            while True:
+                async with asyncio.timeout_at(until):
+                    event = load_json(await anext(lines))
+                status = event["object"]
+                if event["type"] == "ERROR":
+                    code = int(status.get("code", 500))
+                    raise Expired if code == 410 else _error(code, json.dumps(status), path)
+                yield event["type"], status
+        except TimeoutError, StopAsyncIteration:
             return
+        except aiohttp.ClientError, OSError, ValueError, LookupError, TypeError, AttributeError:
+            raise Expired from None  # it has broken, even within a line, or sent an invalid event
+        finally:
+            answer.close()
 
     def _headers(self) -> dict[str, str]:
         if not self._token_file:
@@ -224,8 +232,7 @@ class KubeApi:
                 status = answer.status
                 retry_after = answer.headers.get("retry-after")
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
-            reason = f"the API server cannot be reached: {error or 'no answer in time'}"
-            raise SchedulerError(reason, "unreachable", again=True) from None
+            raise _unreachable(error) from error
         if status == 404:
             raise Missing(path)
         if status == 409:
@@ -242,6 +249,11 @@ def _malformed_responses(path: str) -> Iterator[None]:
         yield
     except StrangeAnswerError as error:
         raise SchedulerError(f"{path}: {error}", "strange_answer", again=True) from None
+
+
+def _unreachable(error: Exception) -> SchedulerError:
+    reason = f"the API server cannot be reached: {str(error) or 'no answer in time'}"
+    return SchedulerError(reason, "unreachable", again=True)
 
 
 def _error(status: int, text: str, path: str, retry_after: str | None = None) -> SchedulerError:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+import structlog
 from msgspec.structs import replace
 
 from alerts.schedulers.base import SchedulerError
@@ -18,6 +19,8 @@ from alerts.schedulers.kube_states import has_crashed, is_live, pod_phase, why_w
 from detectors.core.leader.scheduler_view import JobObject, ListedJob, ListedState, ScheduledJob
 from detectors.witness.api.pod_jobs import job_of
 from outrider.base.json_types import JsonObject
+
+log = structlog.get_logger()
 
 #: How long a watch stays open to deliver what has happened since the last one, seconds.
 WATCH_SECONDS: Final = 2.0
@@ -31,6 +34,8 @@ SEEN_MAX: Final = 32768
 FAILED_SECONDS: Final = 300.0
 #: Chains of owners that are read at once. Each is read once, when its first pod is seen.
 READS_MAX: Final = 16
+#: A chain with an owner that could not be read is tried again after this time, seconds.
+RETRY_SECONDS: Final = 60.0
 _GPU: Final = re.compile(r"/(gpu|mig-)")
 _NOT_ENDED: Final = "status.phase!=Succeeded,status.phase!=Failed"
 
@@ -80,6 +85,8 @@ class Workloads:
         self._pods: dict[str, list[_Pod]] = {}
         #: Uid that agents report -> the top owner, if that workload has GPUs.
         self.tops: dict[str, JobObject] = {}
+        #: Uid that agents report -> when its owners may be read again, after an error.
+        self._retry_t: dict[str, float] = {}
         #: Workload that has had pods -> its last phase, if it was a single pod that has ended.
         self._seen: dict[str, str] = {}
         #: Uid that agents report -> when its last pod with GPUs was seen to end, and that pod. Only
@@ -155,14 +162,23 @@ class Workloads:
         self._seen = {uid: self._seen.get(uid, "") for uid in (*gone[-SEEN_MAX:], *self._pods)}
 
     async def _find_tops(self, pods: dict[str, _Pod]) -> None:
-        """Follow the owners of those pods whose top owner is not known yet."""
+        """Follow the owners of those pods whose top owner is not known yet.
+
+        A workload whose owners cannot be read is listed as its pods show it.
+        """
         tops = self.tops = {uid: top for uid, top in self.tops.items() if uid in pods}
-        new = iter([pod for uid, pod in pods.items() if uid not in tops])
+        self._retry_t = {uid: t for uid, t in self._retry_t.items() if time.monotonic() < t}
+        new = iter([pods[uid] for uid in pods if uid not in tops and uid not in self._retry_t])
 
         async def follow() -> None:
             for pod in new:
                 assert pod.owner is not None
-                top = await self._owners.topmost(pod.job.namespace, pod.owner)
+                try:
+                    top = await self._owners.topmost(pod.job.namespace, pod.owner)
+                except SchedulerError as error:
+                    log.warning("owner_unreadable", job=pod.job.name, error=str(error))
+                    self._retry_t[pod.job.id] = time.monotonic() + RETRY_SECONDS
+                    continue
                 place = (top["apiVersion"], top["kind"], pod.job.namespace, top["name"])
                 tops[pod.job.id] = JobObject(*place, top["uid"])
 

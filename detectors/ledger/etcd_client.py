@@ -15,6 +15,7 @@ import msgspec
 
 from detectors.ledger.protocol import LedgerError, TooLargeError
 from outrider.base.json_types import JsonObject
+from outrider.base.streams import lines_of
 from outrider.base.system.tls import system_context
 from outrider.protocol.wire import UNREADABLE
 
@@ -224,7 +225,7 @@ class Etcd:
                 timeout=timeout,
                 read_bufsize=4 << 20,
             ) as answer:
-                async for line in _lines(answer.content):
+                async for line in lines_of(answer.content.iter_any()):
                     reply = msgspec.json.decode(line).get("result", {})
                     if reply.get("compact_revision"):
                         raise CompactedError
@@ -241,20 +242,6 @@ class Etcd:
                 f"etcd {endpoint}: the watch broke: {error or type(error).__name__}"
             ) from None
         raise LedgerError(f"etcd {endpoint}: the watch ended")
-
-
-async def _lines(content: aiohttp.StreamReader) -> AsyncIterator[bytes]:
-    """Yield lines of any length; etcd sends one for each batch of events."""
-    waiting: list[bytes] = []
-    async for chunk in content.iter_any():
-        waiting.append(chunk)
-        if b"\n" not in chunk:
-            continue
-        *lines, rest = b"".join(waiting).split(b"\n")
-        waiting = [rest]
-        for line in lines:
-            if line.strip():
-                yield line
 
 
 def code(text: str | bytes) -> str:

@@ -20,8 +20,10 @@ from kube_fake import Kube
 from kube_openapi import misfit, misfit_of_eviction, misfit_of_patch
 
 from alerts.schedulers.base import SchedulerError, SchedulerSender, carry_out, take_steps
+from alerts.schedulers.kube_api import Expired
 from alerts.schedulers.kube_objects import Owner
 from alerts.schedulers.kubernetes import KubernetesScheduler
+from alerts.sender import AnswerTooLargeError
 from alerts.webhook_schema import Data, Message
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import KubernetesTarget
@@ -506,11 +508,56 @@ async def test_a_broken_watch_loses_no_workload(start, monkeypatch, ending: str)
 
 
 @pytest.mark.parametrize("event", ["[]", "{}", '{"type": "ERROR", "object": "x"}', "[" * 3000, "7"])
-async def test_an_invalid_event_only_ends_its_watch(start, monkeypatch, event: str) -> None:
+async def test_an_invalid_event_calls_for_a_new_list(start, monkeypatch, event: str) -> None:
     kube, scheduler = await start()
     monkeypatch.setattr(kube, "_watch", AsyncMock(return_value=web.Response(text=event + "\n")))
     watch = scheduler._api.watch("/api/v1/namespaces/default/pods", "1", 60.0)
-    assert [found async for found in watch] == []
+    with pytest.raises(Expired):
+        await anext(watch)
+
+
+async def test_a_watch_reads_an_object_of_the_largest_size(start) -> None:
+    kube, scheduler = await start()
+    pod = {"metadata": {"name": "large", "annotations": {"a": "x" * (3 << 20)}}}
+    kube.events = [(2, "pods", "ADDED", pod), (3, "pods", "DELETED", pod)]
+    watch = scheduler._api.watch("/api/v1/namespaces/default/pods", "1", 60.0)
+    assert [found async for found in watch] == [("ADDED", pod), ("DELETED", pod)]
+
+
+async def test_a_list_of_large_objects_is_read_in_smaller_chunks(start, monkeypatch) -> None:
+    _, scheduler = await start()
+    limits = []
+
+    async def read(answer):
+        limits.append(answer.url.query["limit"])
+        if len(limits) == 1:
+            raise AnswerTooLargeError
+        return await answer.text()
+
+    monkeypatch.setattr("alerts.schedulers.kube_api.read_text", read)
+    pods, _ = await scheduler._api.list("/api/v1/namespaces/default/pods")
+    assert len(pods) == 3 and limits[:2] == ["500", "16"]
+
+
+async def test_a_watch_that_cannot_connect_is_an_error(start, monkeypatch) -> None:
+    monkeypatch.setattr("alerts.schedulers.kube_workloads.FRESH_SECONDS", 0.0)
+    _, scheduler = await start("Job")
+    await scheduler.list_jobs((), ())
+    monkeypatch.setattr(scheduler._api._session, "get", AsyncMock(side_effect=ConnectionError))
+    with pytest.raises(SchedulerError, match="cannot be reached"):
+        await scheduler.list_jobs((), ())
+
+
+async def test_an_owner_that_cannot_be_read_hides_no_workload(start, monkeypatch) -> None:
+    kube, scheduler = await start("Job")
+    for pod in kube.pods.values():
+        pod["spec"]["containers"][0]["resources"] = {"limits": {"nvidia.com/gpu": "1"}}
+    read = AsyncMock(side_effect=SchedulerError("500", "busy", again=True))
+    monkeypatch.setattr("alerts.schedulers.kube_objects.Owners._read_owner", read)
+    monkeypatch.setattr("alerts.schedulers.kube_workloads.FRESH_SECONDS", 0.0)
+    for _ in range(2):
+        assert {job.name for job in (await scheduler.list_jobs((), ())).values()} == {"j1"}
+    assert read.await_count == 1, "it is not asked again with each list"
 
 
 async def test_a_pause_can_stop_a_restart_before_the_job_is_resumed(start) -> None:
