@@ -17,7 +17,7 @@ from outrider.snapshots.layout import (
 )
 from outrider.snapshots.manifest import read_entry
 from outrider.snapshots.restore import SnapshotListing, SnapshotSet
-from outrider.snapshots.validation import why_invalid
+from outrider.snapshots.validation import SavedStates, why_invalid
 
 #: `complete`: only the MANIFEST was read. `sound`: everything was. `incomplete`: being written, or
 #: its ranks were lost. `untrusted`: completed by an attempt that had been replaced. `abandoned`:
@@ -80,6 +80,7 @@ def list_snapshots(
         rejected[damaged.step] = "damaged", damaged.reason
     folders: list[tuple[int, Path | None]] = [*step_folders(job_folder(root, job))]
     folders += [(step, None) for step in rejected.keys() - {step for step, _ in folders}]
+    saved = SavedStates(job_folder(root, job), job) if verify and usable else None
     for step, folder in sorted(folders, key=lambda pair: -pair[0]):
         if folder is None:
             yield SnapshotStatus(job, step, *rejected[step])
@@ -87,7 +88,7 @@ def list_snapshots(
             problem = f"{folder}: abandoned by the rollback to {rollback}; you may remove it"
             yield SnapshotStatus(job, step, "abandoned", problem, folder=str(folder))
         elif (snapshot := usable.get(folder.name)) is not None:
-            state, problem = _check(snapshot, values=values) if verify else _quick_state(snapshot)
+            state, problem = _check(snapshot, saved, values) if saved else _quick_state(snapshot)
             yield _status(snapshot, state, problem)
         else:
             state, problem = rejected.get(step) or ("incomplete", _progress(folder))
@@ -115,9 +116,9 @@ def _quick_state(snapshot: SnapshotSet) -> tuple[State, str]:
     return "complete", ""
 
 
-def _check(snapshot: SnapshotSet, *, values: bool) -> tuple[State, str]:
+def _check(snapshot: SnapshotSet, saved: SavedStates, values: bool) -> tuple[State, str]:
     slots = range(snapshot.manifest["world_size"])
-    why = why_invalid(snapshot, slots, values=values)
+    why = why_invalid(snapshot, slots, values=values, saved=saved)
     if why is not None:
         return "damaged", why
     for slot in {snapshot.owner(slot) for slot in slots}:

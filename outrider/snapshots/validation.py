@@ -5,9 +5,11 @@ under a new digest, numbers that are not finite, or old weights that were saved 
 """
 
 import contextlib
+import hashlib
+import json
 import math
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,16 +30,21 @@ _STATISTICS: Final = ("running_mean", "running_var")
 
 
 def why_invalid(
-    snapshot: SnapshotSet, slots: Iterable[int] | None = None, *, values: bool = True
+    snapshot: SnapshotSet,
+    slots: Iterable[int] | None = None,
+    *,
+    values: bool = True,
+    saved: SavedStates | None = None,
 ) -> str | None:
     """Return why a snapshot must not be restored: damage, or an earlier state; None: it is valid.
 
     Args:
         slots: whose shards are read; None: all.
         values: see `find_damage`, which says what is raised, too.
+        saved: of the whole job, where many of its snapshots are checked.
     """
     known = range(snapshot.manifest["world_size"]) if slots is None else slots
-    return find_damage(snapshot, known, values=values) or find_repeated(snapshot, known)
+    return find_damage(snapshot, known, values=values) or find_repeated(snapshot, known, saved)
 
 
 def find_damage(snapshot: SnapshotSet, slots: Iterable[int], *, values: bool = False) -> str | None:
@@ -69,13 +76,15 @@ def find_damage(snapshot: SnapshotSet, slots: Iterable[int], *, values: bool = F
     return None
 
 
-def find_repeated(snapshot: SnapshotSet, slots: Iterable[int]) -> str | None:
+def find_repeated(
+    snapshot: SnapshotSet, slots: Iterable[int], saved: SavedStates | None = None
+) -> str | None:
     """Return why the state of these slots is that of an earlier step; None: it is not."""
     owners = sorted({snapshot.owner(slot) for slot in slots})
-    only = owners[0] if len(owners) == 1 else None
-    earlier = _earlier(snapshot.folder.parent, snapshot.manifest["job"], snapshot.step, only)
+    folder, job = snapshot.folder.parent, snapshot.manifest["job"]
+    saved = saved or SavedStates(folder, job, snapshot.step, owners)
     for owner in owners:
-        before = _step_with(earlier, owner, snapshot.shard(owner).get("checksums", {}))
+        before = saved.step_with(owner, snapshot.shard(owner).get("checksums", {}), snapshot.step)
         if before is not None:
             return (
                 f"{snapshot.folder}: slot {owner} has the parameters and moments of step {before}"
@@ -89,38 +98,49 @@ def check_changed(job_folder: Path, entry: ShardEntry) -> None:
     Raises:
         RepeatedStateError: parameters and moments are those of an earlier step.
     """
-    earlier = _earlier(job_folder, entry["job"], entry["step"], entry["slot"])
-    before = _step_with(earlier, entry["slot"], entry["checksums"])
-    if before is not None:
+    saved = SavedStates(job_folder, entry["job"], entry["step"], [entry["slot"]])
+    if (before := saved.step_with(entry["slot"], entry["checksums"], entry["step"])) is not None:
         raise RepeatedStateError(
             f"step {entry['step']}: no parameter has changed since step {before}: older snapshots "
             "are kept instead"
         )
 
 
-def _earlier(job_folder: Path, job: str, step: int, slot: int | None) -> list[SnapshotSet]:
-    """Return the snapshots before a step whose MANIFESTs can be read, newest first."""
-    found = []
-    for before, folder in step_folders(job_folder):
-        if before < step:
-            with contextlib.suppress(*MANIFEST_ERRORS):
-                found.append(read_set(before, folder, job, slot=slot))
-    return found
+class SavedStates:
+    """The tensors in a job's snapshots, by slot. Each MANIFEST that can be read is read once.
 
-
-def _step_with(earlier: list[SnapshotSet], slot: int, checksums: Mapping[str, str]) -> int | None:
-    """Return the newest earlier step at which a slot was saved with the same tensors.
-
-    An optimizer's moments and counts change in each of its steps, whatever the learning rate is.
-    Without them nothing can be concluded: the rank may hold frozen layers only.
+    Args:
+        before, slots: only earlier steps, and only these slots; None: all.
     """
-    if not any(name.startswith("optimizer/") for name in checksums):
-        return None
-    for snapshot in earlier:
-        has_slot = slot < snapshot.manifest["world_size"]
-        if has_slot and snapshot.shard(snapshot.owner(slot)).get("checksums") == checksums:
-            return snapshot.step
-    return None
+
+    def __init__(
+        self, folder: Path, job: str, before: float = math.inf, slots: Sequence[int] | None = None
+    ) -> None:
+        #: Slot and digest of its checksums -> the steps at which it had them, newest first.
+        self._steps: dict[tuple[int, bytes], list[int]] = {}
+        only = slots[0] if slots and len(slots) == 1 else None
+        for step, path in (found for found in step_folders(folder) if found[0] < before):
+            with contextlib.suppress(*MANIFEST_ERRORS):
+                snapshot = read_set(step, path, job, slot=only)
+                world = range(snapshot.manifest["world_size"])
+                for slot in filter(world.__contains__, world if slots is None else slots):
+                    checksums = snapshot.shard(snapshot.owner(slot)).get("checksums", {})
+                    self._steps.setdefault((slot, _digest(checksums)), []).append(step)
+
+    def step_with(self, slot: int, checksums: Mapping[str, str], before: int) -> int | None:
+        """Return the newest step before one at which a slot was saved with the same tensors.
+
+        An optimizer's moments and counts change in each of its steps, whatever the learning rate
+        is. Without them nothing can be concluded: the rank may hold frozen layers only.
+        """
+        if not any(name.startswith("optimizer/") for name in checksums):
+            return None
+        steps = self._steps.get((slot, _digest(checksums)), ())
+        return next((step for step in steps if step < before), None)
+
+
+def _digest(checksums: Mapping[str, str]) -> bytes:
+    return hashlib.sha256(json.dumps(checksums, sort_keys=True).encode()).digest()
 
 
 def mark_invalid(step_folder: Path, why: str) -> None:
