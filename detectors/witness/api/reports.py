@@ -35,13 +35,15 @@ def add_routes(routes: HttpRoutes) -> None:
     def team_of(job: str) -> str | None:
         name = name_of(job)
         own = (team.name for team in teams if JobScope((team,), routes.namespaces).has_job(name))
-        return next(own, None)
+        return next(own, None) if teams else None
+
+    routes.history.team_of = team_of
 
     async def report(request: web.Request) -> web.Response:
         scope = routes.scope(request)
         async with lock:
             period, notes = await _read_period(routes, request, scope)
-            intervals, more = await routes.leader_history.intervals(period.since)
+            intervals, more = await routes.leader_history.intervals(period.since, "", period.until)
 
             def compute() -> SiteReport:
                 listed = {interval.job for interval in intervals}
@@ -72,8 +74,9 @@ def add_routes(routes: HttpRoutes) -> None:
         return answer(routes.leader_history.own_goodputs())
 
     async def own_intervals(request: web.Request) -> web.Response:
-        since = number(request, "since", 0, 0, WALL_MAX)
-        intervals = await routes.history.intervals(since, request.query.get("job", ""))
+        since, until = (number(request, name, 0, 0, WALL_MAX) for name in ("since", "until"))
+        job = request.query.get("job", "")
+        intervals = await routes.leader_history.own_intervals(since, job, until)
         return await asyncio.to_thread(answer, intervals)
 
     routes.add("GET", GOODPUT_PATH, goodputs, Role.VIEWER)

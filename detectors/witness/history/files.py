@@ -3,12 +3,15 @@
 `jobs-DAY.jsonl` has the job time intervals that ended on a day (UTC), `nodes-DAY.jsonl` the entries
 of nodes, `coverage-DAY.jsonl` the spans of coverage, and `accounts.json` the time that is not
 divided yet. `FORMAT` has the number of this format. In format 1, intervals and accounts have only
-the name of their job. Format 3 adds the folder of `curves`.
+the name of their job. Format 3 adds the folder of `curves`. Format 4 adds `sums-DAY.jsonl`: the
+`sums` of a day's intervals, after a line with the number of bytes that were summed.
 """
 
 import contextlib
+import math
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -17,11 +20,15 @@ import msgspec
 from detectors.witness.history.coverage_log import CoverageSpan
 from detectors.witness.history.job_time import Account, UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
+from detectors.witness.history.sums import LONG_SECONDS, TeamOf, is_long, once, summed
 from outrider.base.system.atomic_files import replace_file
 from outrider.model.formats import check_format
 from outrider.protocol.wire import UNREADABLE
 
-FORMAT: Final = 3
+FORMAT: Final = 4
+#: The present day is summed again when it has grown by so many bytes, and by this share.
+UNSUMMED_BYTES: Final = 1 << 20
+UNSUMMED_SHARE: Final = 0.1
 
 
 class HistoryFiles:
@@ -70,36 +77,88 @@ class HistoryFiles:
     def delete_before(self, wall: float) -> None:
         """Delete the files of the days before that of a time."""
         for path in self.folder.glob("*-*.jsonl"):
-            if path.stem.partition("-")[2] < day_of(wall):
+            if _day(path) < day_of(wall):
                 path.unlink(missing_ok=True)
 
     def intervals(self, since: float, job: str = "") -> Iterator[UsageInterval]:
         """Yield the intervals that ended on the day of a time or later, in the order of writing."""
         wanted = b'"job":' + msgspec.json.encode(job) if job else b""
-        return self._rows("jobs", since, UsageInterval, wanted)
+        for path in self._paths("jobs", since, math.inf):
+            yield from _rows(path, UsageInterval, wanted)
 
-    def coverage_spans(self, since: float) -> Iterator[CoverageSpan]:
-        """Yield the spans that ended on the day of a time or later."""
-        return self._rows("coverage", since, CoverageSpan, b"")
+    def coverage_spans(self, since: float, until: float = math.inf) -> Iterator[CoverageSpan]:
+        """Yield the spans that ended on the days of a period."""
+        for path in self._paths("coverage", since, until):
+            yield from _rows(path, CoverageSpan)
 
     def entries(self, node: str) -> Iterator[NodeLogEntry]:
         """Yield all entries of a node, oldest first."""
-        return self._rows("nodes", 0.0, NodeLogEntry, b'"node":' + msgspec.json.encode(node))
+        for path in self._paths("nodes", 0.0, math.inf):
+            yield from _rows(path, NodeLogEntry, b'"node":' + msgspec.json.encode(node))
 
-    def _rows[Row: (UsageInterval, NodeLogEntry, CoverageSpan)](
-        self, name: str, since: float, kind: type[Row], wanted: bytes
-    ) -> Iterator[Row]:
-        decoder = msgspec.json.Decoder(kind)
-        for path in sorted(self.folder.glob(f"{name}-*.jsonl")):
-            if path.stem.partition("-")[2] < day_of(since):
+    def sum_a_day(self, now: float, team_of: TeamOf) -> None:
+        """Write the sums of the newest day whose sums are missing or outdated, if any is."""
+        for path in reversed(self._paths("jobs", 0.0, math.inf)):
+            size, done = path.stat().st_size, _summed_bytes(path)
+            is_over = _day(path) < day_of(now)
+            if size - done > (0 if is_over else max(UNSUMMED_BYTES, UNSUMMED_SHARE * done)):
+                rows = summed(once(_rows(path, UsageInterval)), team_of)
+                lines = [b"%d" % size, *map(msgspec.json.encode, rows)]
+                replace_file(_sums_of(path), b"\n".join(lines))
+                return
+
+    def days(
+        self, since: float, until: float, *, sums: bool
+    ) -> Iterator[tuple[Iterable[UsageInterval], Iterable[UsageInterval]]]:
+        """Yield what each day may have of a period: its sums, and the intervals not in them.
+
+        Args:
+            sums: whether sums may stand for intervals.
+        """
+        for path in self._paths("jobs", since, math.inf):
+            is_later = _day(path) > day_of(until + LONG_SECONDS)
+            done = _summed_bytes(path) if sums or is_later else 0
+            rows = _rows(_sums_of(path), UsageInterval) if done else ()
+            yield (
+                takewhile(is_long, rows) if is_later else rows,
+                _rows(path, UsageInterval, b"", done),
+            )
+
+    def _paths(self, name: str, since: float, until: float) -> list[Path]:
+        paths = self.folder.glob(f"{name}-*.jsonl")
+        return sorted(path for path in paths if day_of(since) <= _day(path) <= day_of(until))
+
+
+def _rows[Row: (UsageInterval, NodeLogEntry, CoverageSpan)](
+    path: Path, kind: type[Row], wanted: bytes = b"", start: int = 0
+) -> Iterator[Row]:
+    decode = msgspec.json.Decoder(kind).decode
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        file.seek(start)
+        for line in file:
+            try:
+                if wanted in line:
+                    yield decode(line)
+            except UNREADABLE:
                 continue
-            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-                for line in file:
-                    if wanted in line:
-                        with contextlib.suppress(*UNREADABLE):
-                            yield decoder.decode(line)
+
+
+def _sums_of(jobs: Path) -> Path:
+    return jobs.with_name(f"sums-{_day(jobs)}.jsonl")
+
+
+def _summed_bytes(jobs: Path) -> int:
+    """Return how much of a day's intervals its sums have; 0 if that file was cut since."""
+    with contextlib.suppress(FileNotFoundError, ValueError), _sums_of(jobs).open("rb") as file:
+        done = int(file.readline(32))
+        return done if done <= jobs.stat().st_size else 0
+    return 0
+
+
+def _day(path: Path) -> str:
+    return path.stem.partition("-")[2]
 
 
 def day_of(wall: float) -> str:
     """Return the date of a time in UTC."""
-    return datetime.fromtimestamp(max(0.0, wall), UTC).date().isoformat()
+    return datetime.fromtimestamp(min(max(0.0, wall), 1e11), UTC).date().isoformat()

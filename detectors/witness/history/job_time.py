@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from outrider.model.job_keys import id_of, job_key, name_of
+from outrider.model.job_keys import id_of, job_key, name_of, sweep_name
 
 #: `start`: before the first step; `restart`: between two attempts; `redo`: steps that are repeated;
 #: `pause`: no steps within an attempt; `unknown`: the job runs, and has never reported a step.
@@ -30,22 +30,32 @@ FORGET_SECONDS: Final = 86_400.0
 RELEASED_MAX: Final = 1_000
 
 
-class UsageInterval(msgspec.Struct, kw_only=True, omit_defaults=True, tag="job"):
+class UsageInterval(msgspec.Struct, kw_only=True, omit_defaults=True, tag="job", gc=False):
     """A time in which a job used its GPUs in one way.
 
     Attributes:
         job, owner, run: as in its `Account`. Format 1 has only the first.
         id: of the job that had made the newest step when this time began.
+        sweep: the name that it shares with other jobs, if that is not its own.
+        jobs, is_stepless: only in `sums`. There, `gpus` is a mean too.
     """
 
     job: str
     begin: float
     end: float
-    gpus: int
+    gpus: int | float
     use: Use
     owner: str = ""
     run: str = ""
     id: str = ""
+    sweep: str = ""
+    jobs: float = 1.0
+    is_stepless: bool = False
+
+    @property
+    def name(self) -> str:
+        """That of its row in a report."""
+        return self.sweep or sweep_name(self.job, self.run, "")
 
 
 class JobNow(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +70,7 @@ class JobNow(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int
     gpus: int
     owner: str = ""
+    sweep: str = ""
     runs: bool = True
     holds: bool = True
     finished: bool = False
@@ -86,6 +97,7 @@ class Account(msgspec.Struct, kw_only=True):
     job: str
     key: str = ""
     owner: str = ""
+    sweep: str = ""
     run: str = ""
     began: float
     until: float
@@ -118,6 +130,7 @@ class Account(msgspec.Struct, kw_only=True):
             owner=self.owner,
             run=self.run,
             id=self.launch,
+            sweep=self.sweep,
         )
 
     def gap(self) -> UsageInterval | None:
@@ -301,6 +314,7 @@ class JobTime:
             account.is_released = False
             account.until = account.seen = max(account.until, wall)
         account.owner = now.owner or account.owner
+        account.sweep = now.sweep
         return account
 
     def _release(self, account: Account) -> None:

@@ -103,18 +103,24 @@ class LeaderHistory:
                     )
         return states
 
-    async def intervals(self, since: float, job: str = "") -> tuple[list[UsageInterval], list[str]]:
-        """Return the intervals that end after a time, by their beginning, and notes on them."""
+    async def intervals(
+        self, since: float, job: str = "", until: float = 0.0
+    ) -> tuple[list[UsageInterval], list[str]]:
+        """Return a job's intervals that end after a time, or the usage of a period; and notes."""
         notes = []
         if (leader := await self._other_leader()) is not None:
             try:
-                path = f"{INTERVALS_PATH}?since={since:f}&job={quote(job, safe='')}"
+                path = f"{INTERVALS_PATH}?since={since:f}&until={until:f}&job={quote(job, safe='')}"
                 return await self._ask(leader, path, list[UsageInterval]), []
             except OutriderError as error:
                 notes.append(f"the jobs' time is as {self._witness} recorded it: {error}")
         if self._own.error:
             notes.append(f"the history is not being written: {self._own.error}")
-        return await self._own.intervals(since, job), notes
+        return await self.own_intervals(since, job, until), notes
+
+    async def own_intervals(self, since: float, job: str, until: float) -> list[UsageInterval]:
+        """Return the answer to other witnesses. `until` 0: single intervals, and not sums."""
+        return await (self._own.usage(since, until) if until else self._own.intervals(since, job))
 
     async def leaders_health(self) -> SiteHealth | None:
         """Return the verdict of another witness that leads; None: none gives one in time."""

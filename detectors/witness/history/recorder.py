@@ -3,7 +3,8 @@
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -16,10 +17,11 @@ from detectors.witness.history.curves import SAMPLE_SECONDS, CurveFiles
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import JobNow, JobTime, UsageInterval
 from detectors.witness.history.node_log import NodeLog, NodeLogEntry
+from detectors.witness.history.sums import LONG_SECONDS, TeamOf, once, summed
 from detectors.witness.status.recent_state import JobHistory, RecentState, StepPoint
 from outrider.base.system.clock import Clock
 from outrider.model.fleet import Fleet
-from outrider.model.job_keys import name_of
+from outrider.model.job_keys import id_of, name_of, sweep_name
 from outrider.signals import Signal
 
 ADVANCE_SECONDS: Final = 1.0
@@ -30,6 +32,9 @@ CATCH_UP_SECONDS: Final = 60.0
 CLOCK_STEP_SECONDS: Final = 1.0
 #: Rows of each kind that wait for a disk that fails; older ones are dropped.
 WAITING_MAX: Final = 100_000
+#: A period with a longer record is read from the sums: its chart has no column below an hour.
+EXACT_SECONDS: Final = 15 * 3600.0
+_beginning = attrgetter("begin")
 
 
 class HistoryRecorder:
@@ -42,6 +47,7 @@ class HistoryRecorder:
         down_jobs: the jobs that are down; their GPUs count as held.
         finished_jobs: those that are over, even if this witness has missed their end.
         undecided: job -> its steps, until its record says whose account they belong to.
+        team_of: returns the team of a job; sums keep the teams apart.
         error: why the last write failed; empty: it did not.
     """
 
@@ -53,7 +59,9 @@ class HistoryRecorder:
         self.down_jobs: Container[str] = ()
         self.finished_jobs: Container[str] = ()
         self.undecided: dict[str, list[tuple[JobNow, StepPoint]]] = {}
+        self.team_of: TeamOf = lambda job: None
         self.error = ""
+        self._writing = asyncio.Lock()
         self.files = HistoryFiles(folder) if folder else None
         self._curves = CurveFiles(folder) if folder else None
         self._samples: list[tuple[str, StepPoint]] = []
@@ -123,14 +131,34 @@ class HistoryRecorder:
         written = self.files.intervals(since, name_of(job)) if self.files else ()
 
         def merge() -> list[UsageInterval]:
-            once = {
-                (interval.begin, interval.job, interval.run): interval
-                for interval in (*written, *unwritten)
-                if interval.end > since and (not job or is_past(interval))
-            }
-            return [once[key] for key in sorted(once)]
+            found = (found for found in itertools.chain(written, unwritten) if found.end > since)
+            return sorted(once(filter(is_past if job else None, found)), key=_beginning)
 
         return await asyncio.to_thread(merge)
+
+    async def usage(self, since: float, until: float) -> list[UsageInterval]:
+        """Return the intervals of a period by their beginning, or sums that stand for them."""
+
+        def within(rows: Iterable[UsageInterval]) -> Iterator[UsageInterval]:
+            return (found for found in rows if found.end > since and found.begin < until)
+
+        def read(unwritten: list[UsageInterval], *, sums: bool) -> list[UsageInterval]:
+            days = list(self.files.days(since, until, sums=sums)) if self.files else []
+            last_sums, last_rest = days.pop() if days else ((), ())
+            found: list[UsageInterval] = []
+            for stored, rest in (*days, (last_sums, itertools.chain(last_rest, unwritten))):
+                new = once(within(rest))
+                found += (*within(stored), *within(summed(new, self.team_of) if sums else new))
+            return sorted(found, key=_beginning)
+
+        async with self._writing:
+            self.advance()
+            unwritten = [*self.time.closed, *self.time.open_intervals()]
+            if until - since > EXACT_SECONDS:
+                found = await asyncio.to_thread(read, unwritten, sums=True)
+                if found and until - found[0].begin > EXACT_SECONDS:
+                    return found
+            return await asyncio.to_thread(read, unwritten, sums=False)
 
     async def stored_points(self, job: str) -> list[StepPoint]:
         """Return the sampled steps of a job's run, which outlast this process."""
@@ -143,7 +171,7 @@ class HistoryRecorder:
 
     async def period_coverage(self, since: float, until: float) -> PeriodCoverage:
         """Return what this witness has watched between two times."""
-        written = self.files.coverage_spans(since) if self.files else ()
+        written = self.files.coverage_spans(since, until + LONG_SECONDS) if self.files else ()
         spans = itertools.chain(self.coverage.unwritten(), written)
         return await asyncio.to_thread(period_coverage, spans, since, until)
 
@@ -182,10 +210,12 @@ class HistoryRecorder:
         accounts = msgspec.json.encode(list(self.time.accounts.values()))
         oldest = self._clock.wall() - self._days * 86_400
         try:
-            await asyncio.to_thread(self.files.write, intervals, entries, accounts, spans)
-            del self.coverage.closed[: len(spans)]
-            del self.time.closed[: len(intervals)], self._log.new[: len(entries)]
-            await asyncio.to_thread(self.files.delete_before, oldest)
+            async with self._writing:
+                await asyncio.to_thread(self.files.write, intervals, entries, accounts, spans)
+                del self.coverage.closed[: len(spans)]
+                del self.time.closed[: len(intervals)], self._log.new[: len(entries)]
+                await asyncio.to_thread(self.files.delete_before, oldest)
+                await asyncio.to_thread(self.files.sum_a_day, self._clock.wall(), self.team_of)
             await asyncio.to_thread(self._curves.write, samples, self._clock.wall())
             del self._samples[: len(samples)]
         except OSError as error:
@@ -217,10 +247,13 @@ class HistoryRecorder:
     def _job_now(self, history: JobHistory) -> JobNow:
         is_heard, is_over = self._recent.is_running(history.key), history.key in self.finished_jobs
         is_down = history.ended != "ended" and history.key in self.down_jobs
+        name = name_of(history.key)
+        sweep = sweep_name(name, id_of(history.key), history.owner.job_name)
         return JobNow(
             attempt=history.attempt,
             gpus=len(history.slots),
             owner=history.owner.namespace or history.owner.user or str(history.user or ""),
+            sweep="" if sweep == name else sweep,
             runs=is_heard and not history.exits and not is_over,
             holds=(is_heard or is_down) and not is_over,
             finished=history.ended == "ended",

@@ -5,6 +5,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import cache
 from statistics import median
 from typing import Final
 
@@ -14,6 +15,7 @@ from detectors.ledger.incident_record import IncidentRecord
 from detectors.witness.history.coverage_log import PeriodCoverage
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
+from detectors.witness.history.sums import OTHER_JOBS, stepless_runs
 from detectors.witness.status.alert_states import NOTIFY
 from outrider.catalogue.faults import MACHINE_CULPRITS
 from outrider.incidents import CONFIRMED
@@ -25,6 +27,8 @@ EARLY_SECONDS: Final = 2.0
 #: Widths of the chart's columns, seconds; the first is taken that needs no more than the maximum.
 COLUMN_SECONDS: Final = (10, 60, 300, 900, 3600, 21_600, 86_400, 604_800, 2_592_000)
 COLUMNS_MAX: Final = 60
+#: Jobs or sweeps that have a row of their own.
+JOB_ROWS_MAX: Final = 200
 #: Lost time that no incident explains.
 OTHER_CAUSES: Final = {
     "start": "start, before the first step",
@@ -198,36 +202,34 @@ def site_report(
         if interval.end > period.since and interval.begin < period.until
     ]
     first = max(period.since, intervals[0].begin) if intervals else None
-    total = Share(name=period.site)
-    jobs: dict[str, Share] = {}
-    teams: dict[str, Share] = {}
+    jobs: dict[tuple[str, str | None], Share] = {}
     causes: dict[str, LostTimeCause] = {}
     chart = _Chart(period.until if first is None else first, period.until)
-    owners = {(interval.job, interval.owner) for interval in intervals if interval.owner}
+    owners = {(interval.name, interval.owner) for interval in intervals if interval.owner}
     owners_of = Counter(job for job, _ in owners)
-    stepless = {(found.job, found.run) for found in intervals if found.use == "unknown"}
-    stepless -= {(found.job, found.run) for found in intervals if found.use in ("train", "redo")}
+    stepless = stepless_runs(intervals)
+    team_of = cache(team_of)
     for interval, fault in _with_faults(intervals, period.records):
-        row = interval.job
+        row, team = interval.name, team_of(interval.job)
         if interval.owner and owners_of[row] > 1:
             row = f"{interval.owner}/{row}"
-        if row not in jobs:
-            jobs[row] = Share(name=row, team=team_of(interval.job))
-        shares = [total, jobs[row]]
-        if (team := jobs[row].team) is not None:
-            shares.append(teams.setdefault(team, Share(name=team)))
+        if (row, team) not in jobs:
+            jobs[row, team] = Share(name=row, team=team)
         begin, end = max(interval.begin, period.since), min(interval.end, period.until)
         hours = (end - begin) / 3600
-        has_steps = interval.use != "unknown" and (interval.job, interval.run) not in stepless
-        for share in shares:
-            share.interruptions += bool(fault) and interval.use != "redo"
-            _add(share, interval, hours, has_steps=has_steps)
+        is_stepless = interval.is_stepless or (interval.job, interval.run) in stepless
+        jobs[row, team].interruptions += bool(fault) and interval.use != "redo"
+        _add(jobs[row, team], interval, hours, is_stepless=is_stepless)
         chart.add(interval, begin, end)
         if interval.use in OTHER_CAUSES:
             name = fault or OTHER_CAUSES[interval.use]
             cause = causes.setdefault(name, LostTimeCause(cause=name, is_fault=bool(fault)))
             cause.gpu_hours += interval.gpus * hours
             cause.times += interval.use != "redo"
+    teams = (
+        _total(team, (row for row in jobs.values() if row.team == team))
+        for team in sorted({team for _, team in jobs if team is not None})
+    )
     opened = period.opened_in()
     confirmed = [record for record in opened if "confirmed" in record.times]
     real = [record for record in confirmed if not record.false_alarm]
@@ -238,9 +240,9 @@ def site_report(
         until=period.until,
         nodes=period.nodes,
         recorded_since=first,
-        total=total,
-        teams=sorted(teams.values(), key=lambda row: -row.gpu_hours),
-        jobs=sorted(jobs.values(), key=lambda row: -row.gpu_hours),
+        total=_total(period.site, jobs.values()),
+        teams=sorted(teams, key=lambda row: -row.gpu_hours),
+        jobs=_job_rows(jobs.values()),
         causes=sorted(causes.values(), key=lambda row: -row.gpu_hours),
         column_seconds=chart.seconds,
         columns=chart.columns,
@@ -278,18 +280,40 @@ def _which_gpu(entry: NodeLogEntry) -> object:
     return values.get("uuid") or (values.get("serial"), values.get("pci"), values.get("gpu"))
 
 
-def _add(share: Share, interval: UsageInterval, hours: float, *, has_steps: bool) -> None:
-    share.job_hours += hours
-    if has_steps:
-        share.gpu_hours += interval.gpus * hours
-    else:
+def _add(share: Share, interval: UsageInterval, hours: float, *, is_stepless: bool) -> None:
+    share.job_hours += interval.jobs * hours
+    if interval.use == "unknown" or (is_stepless and interval.use != "train"):
         share.unknown_gpu_hours += interval.gpus * hours
+    else:
+        share.gpu_hours += interval.gpus * hours
     if interval.use == "train":
         share.trained_gpu_hours += interval.gpus * hours
     elif interval.use != "unknown":
         share.lost_gpu_hours += interval.gpus * hours
-    share.goodput = share.trained_gpu_hours / share.gpu_hours if share.gpu_hours else None
-    share.mtbf_hours = share.job_hours / share.interruptions if share.interruptions else None
+
+
+def _total(name: str, shares: Iterable[Share], team: str | None = None) -> Share:
+    total = Share(name=name, team=team)
+    for share in shares:
+        total.gpu_hours += share.gpu_hours
+        total.trained_gpu_hours += share.trained_gpu_hours
+        total.lost_gpu_hours += share.lost_gpu_hours
+        total.unknown_gpu_hours += share.unknown_gpu_hours
+        total.job_hours += share.job_hours
+        total.interruptions += share.interruptions
+    total.goodput = total.trained_gpu_hours / total.gpu_hours if total.gpu_hours else None
+    total.mtbf_hours = total.job_hours / total.interruptions if total.interruptions else None
+    return total
+
+
+def _job_rows(shares: Iterable[Share]) -> list[Share]:
+    """Return the rows with the most GPU-hours, and one for all others."""
+    rows = sorted(shares, key=lambda row: -row.gpu_hours - row.unknown_gpu_hours)
+    named = [row for row in rows if row.name != OTHER_JOBS]
+    shown = [_total(row.name, [row], row.team) for row in named[:JOB_ROWS_MAX]]
+    shown.sort(key=lambda row: -row.gpu_hours)
+    others = named[JOB_ROWS_MAX:] + [row for row in rows if row.name == OTHER_JOBS]
+    return [*shown, _total(OTHER_JOBS, others)] if others else shown
 
 
 class _Chart:
@@ -303,12 +327,14 @@ class _Chart:
         self.columns = [ChartColumn(begin=self._first + at * self.seconds) for at in range(count)]
 
     def add(self, interval: UsageInterval, begin: float, end: float) -> None:
+        if interval.use == "unknown":
+            return
         first, last = (int((wall - self._first) // self.seconds) for wall in (begin, end))
         for column in self.columns[first : last + 1]:
             seconds = min(end, column.begin + self.seconds) - max(begin, column.begin)
             if interval.use == "train":
                 column.trained_gpu_hours += interval.gpus * seconds / 3600
-            elif interval.use != "unknown":
+            else:
                 column.lost_gpu_hours += interval.gpus * seconds / 3600
 
 
@@ -358,7 +384,8 @@ def _first_in(faults: _FaultTimes, interval: UsageInterval) -> str | None:
     An interval or an incident without an id, as earlier releases wrote them, matches by its name.
     """
     ids = (interval.id, "") if interval.id else (None,)
-    return next(filter(None, (_first_of(faults[interval.job, id_], interval) for id_ in ids)), None)
+    found = (_first_of(faults.get((interval.job, id_), []), interval) for id_ in ids)
+    return next(filter(None, found), None)
 
 
 def _first_of(times: list[tuple[float, str]], interval: UsageInterval) -> str | None:
