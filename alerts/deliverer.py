@@ -44,7 +44,7 @@ from alerts.schedulers.witness_client import Report, SignalSender
 from alerts.sender import Attempt, Pager, Sender
 from alerts.webhook_schema import read_message
 from detectors.ledger import make_ledger
-from detectors.ledger.protocol import Audit, Ledger, LedgerError, OutboxRow, RowState
+from detectors.ledger.protocol import NO_JOBS, Audit, Ledger, LedgerError, OutboxRow, RowState
 from detectors.ledger.views import CouncilView, read_leader_state
 from detectors.witness.api import server
 from detectors.witness.fleet_file import POLL_SECONDS as FLEET_POLL_SECONDS
@@ -81,8 +81,6 @@ PAUSED_TYPES: Final = frozenset(
 )
 #: Error text of a dead letter whose deadline passed during a pause.
 EXPIRED: Final = "an operator had paused all actions until its deadline was over"
-#: Larger than any record number: leaves out the records about jobs.
-_NO_JOBS: Final = 2**62
 #: Deliveries in flight at once; bounds memory and sockets. 1,000 incidents take 16 rounds.
 PARALLEL: Final = 64
 #: Deliveries in flight to one target, so that a hanging receiver does not block the others.
@@ -146,7 +144,7 @@ class ActionPause:
 
     async def refresh(self) -> None:
         """Read the ledger."""
-        controls = await self._ledger.controls(_NO_JOBS)
+        controls = await self._ledger.controls(NO_JOBS)
         self.is_on = any(control.kind == "pause" for control in controls)
 
     async def wait(self, seconds: float) -> None:

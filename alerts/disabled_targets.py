@@ -11,7 +11,7 @@ from typing import Final
 
 from alerts.audit import audit_entry
 from detectors.ledger.incident_record import iso
-from detectors.ledger.protocol import CommandOrigin, Control, Ledger, encode_body
+from detectors.ledger.protocol import NO_JOBS, CommandOrigin, Control, Ledger, encode_body
 from outrider.base.command_line.options import user_name
 
 #: Kind of the ledger's control records for disabled targets.
@@ -108,7 +108,9 @@ class DisabledTarget:
 
 async def disabled_targets(ledger: Ledger) -> list[DisabledTarget]:
     """Return the disabled targets by name."""
-    records = [control for control in await ledger.controls() if control.kind == CONTROL_KIND]
+    records = [
+        control for control in await ledger.controls(NO_JOBS) if control.kind == CONTROL_KIND
+    ]
     return [
         DisabledTarget(
             target=record.key,

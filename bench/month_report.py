@@ -31,7 +31,7 @@ FAILING: Final = 0.05
 
 def write_history(folder: Path, options: argparse.Namespace, now: float) -> None:
     """Write each day's intervals, and sum them as a witness does."""
-    rng = random.Random(1)  # noqa: S311 - jobs, not secrets
+    rng = random.Random(1)
     files = HistoryFiles(folder)
     summing = 0.0
 

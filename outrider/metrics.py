@@ -587,7 +587,14 @@ _ALL: Final[tuple[Metric, ...]] = (
         type="gauge",
         component="witness",
         labels=("job", "state"),
-        help="1 for the state of each job, as `outrider status` shows it.",
+        help="1 for the state of each job that has its own line in `outrider status`.",
+    ),
+    Metric(
+        name="outrider_sweep_jobs",
+        type="gauge",
+        component="witness",
+        labels=("sweep", "user", "state"),
+        help="Jobs of an array or a sweep. They have no series of their own.",
     ),
     Metric(
         name="outrider_training_goodput_ratio",

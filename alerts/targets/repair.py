@@ -19,7 +19,14 @@ from alerts.schedulers.spare_check import check_command
 from alerts.schedulers.witness_client import Report
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
-from detectors.ledger.protocol import CommandOrigin, Control, Ledger, OutboxRow, encode_body
+from detectors.ledger.protocol import (
+    NO_JOBS,
+    CommandOrigin,
+    Control,
+    Ledger,
+    OutboxRow,
+    encode_body,
+)
 from detectors.witness.operator_input import put_command
 from outrider.base.shell_commands import outrider_command
 from outrider.base.system.site_commands import fill, run_command, unsafe_value
@@ -34,8 +41,6 @@ BEGUN_SECONDS: Final = 7 * 86_400.0
 #: Exit status of a check that could not run yet: EX_TEMPFAIL, and ssh without a connection.
 NOT_YET: Final = (75, 255)
 JANITOR: Final = "janitor.dgxc.nvidia.com/v1alpha1"
-#: Larger than any record number: leaves out the records about jobs.
-_NO_JOBS: Final = 2**62
 
 
 class RepairSender:
@@ -181,7 +186,7 @@ class RepairSender:
             await asyncio.sleep(self._target.poll_seconds)
 
     async def _controls(self) -> set[tuple[str, str]]:
-        return {(control.kind, control.key) for control in await self._ledger.controls(_NO_JOBS)}
+        return {(control.kind, control.key) for control in await self._ledger.controls(NO_JOBS)}
 
     async def _mark(self, row: OutboxRow, seconds: float) -> None:
         body = encode_body(CommandOrigin(who=self.name))

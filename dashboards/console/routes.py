@@ -19,6 +19,7 @@ import msgspec
 from aiohttp import web
 
 from dashboards.console.feed import Feed, FeedHello, Update, event, incident_summary
+from detectors.ledger.sweeps import split_sweeps
 from detectors.ledger.views import JobLine, JobStatus, read_leader_state
 from detectors.prometheus.exporter_gaps import NEVER_SEEN, seen_faults, unseen_faults
 from detectors.witness.api.operators import WALL_MAX, list_incidents
@@ -270,14 +271,20 @@ def _add_jobs_and_nodes(routes: HttpRoutes) -> None:
 
     async def jobs(request: web.Request) -> web.StreamResponse:
         scope = routes.scope(request)
-        states = await job_states()
-        return answer(
-            [
-                _job_line(recent.jobs[state.key], state)
-                for state in states.values()
-                if scope.has_job(state.name) and state.key in recent.jobs
-            ]
-        )
+        states = (await job_states()).items()
+        own = {
+            job: state
+            for job, state in states
+            if scope.has_job(state.name) and state.key in recent.jobs
+        }
+        single, _, sweeps = split_sweeps(own)
+        lines = [_job_line(recent.jobs[state.key], state) for state in single.values()]
+        for sweep in sweeps:
+            newest = next(job for job in sweep.jobs if isinstance(job, JobStatus))
+            line = _job_line(recent.jobs[newest.key], newest)
+            text = f"{sweep.name}, {sweep.text}"
+            lines.append(msgspec.structs.replace(line, sweep=text, standing=None, condition=None))
+        return answer(lines)
 
     async def placement(request: web.Request) -> web.StreamResponse:
         scope = routes.scope(request)

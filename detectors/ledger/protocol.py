@@ -28,6 +28,8 @@ RowState = Literal["pending", "sent", "done", "failed", "dead"]
 SNAPSHOT_TYPE = "job.snapshot.requested"
 #: In place of a node, the address of the orders that the deliverer answers for the schedulers.
 SCHEDULERS = "/schedulers"
+#: As `jobs_after`, it leaves out all jobs.
+NO_JOBS = 2**62
 #: Kind of the control with a scheduler's newest answer; its body is a `SchedulerView`.
 SCHEDULER_VIEW = "scheduler"
 

@@ -290,6 +290,7 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
         standing: since when it is down, why, and what helps, as text; None: it is not.
         condition: the same of a job that is not down, and does not simply train.
         state, lifecycle, key, began, goodput, saving: as in `JobStatus`.
+        sweep: the name and the counts of the sweep for which this job stands; empty: none.
     """
 
     job: str
@@ -309,6 +310,7 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
     saving: SavingCosts | None = None
     lifecycle: str = ""
     key: str = ""
+    sweep: str = ""
 
 
 class NodeStatus(NodeCondition, frozen=True, omit_defaults=True):

@@ -7,10 +7,12 @@ from msgspec.structs import replace
 
 from detectors.core.leader.modes import mode_of
 from detectors.ledger.protocol import (
+    NO_JOBS,
     Control,
     Ledger,
     StoredIncident,
 )
+from detectors.ledger.sweeps import split_sweeps
 from detectors.ledger.views import (
     CouncilView,
     JobStatus,
@@ -41,6 +43,7 @@ from detectors.witness.status.metrics import (
     job_state,
     listed_job_states,
     open_incidents,
+    totals,
     undelivered_alerts,
 )
 from detectors.witness.status.node_states import Incident, NodeStates
@@ -89,7 +92,7 @@ class SiteStatusReader:
     async def status(self, own_warnings: Iterable[SiteWarning]) -> SiteStatus:
         """Return the site's status, without the counters of the witness's own process."""
         incidents = await self._ledger.incidents()
-        controls = await self._ledger.controls()
+        controls = await self._ledger.controls(NO_JOBS)
         still_open = [incident for incident in incidents if incident.state in OPEN]
         leader = await self._ledger.holder("leader")
         council = read_leader_state((await self._ledger.leader_state()).council)
@@ -171,8 +174,10 @@ class SiteStatusReader:
             self._leader.fleet, self._node_states(records.values(), council), council, now
         )
         yield from coverage_readings(watched)
-        yield from job_state(jobs, self._recent_state, records)
-        yield from listed_job_states(council.jobs_without_ranks(), jobs.keys())
+        single, listed, sweeps = split_sweeps(jobs, council.jobs_without_ranks())
+        yield from totals(jobs.values(), sweeps)
+        yield from job_state(single, self._recent_state, records)
+        yield from listed_job_states(listed, jobs.keys())
         yield from heartbeat_ages(self._recent_state)
 
     def _node_states(self, incidents: Iterable[Incident], council: CouncilView) -> NodeStates:

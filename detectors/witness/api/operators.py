@@ -16,6 +16,7 @@ from detectors.core.leader.jobs.job_states import is_pending
 from detectors.core.leader.modes import mode_of
 from detectors.ledger.incident_record import PendingApproval, iso
 from detectors.ledger.protocol import (
+    NO_JOBS,
     AuditRecord,
     CommandOrigin,
     Control,
@@ -235,7 +236,7 @@ def _add_once(
             await forget_xids(ledger, found.view(), origin)
             await accept_part(ledger, found.view())
         result = {"ok": True, "order": kind, "target": target}
-        if kind == "approve" and pause_of(await ledger.controls()) is not None:
+        if kind == "approve" and pause_of(await ledger.controls(NO_JOBS)) is not None:
             result["paused"] = True
         elif kind == "approve" and _waits_decoder.decode(found.json).waits is None:
             result["nothing_waits"] = True

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from detectors.ledger.protocol import CommandOrigin, Control, Ledger, encode_body
+from detectors.ledger.protocol import NO_JOBS, CommandOrigin, Control, Ledger, encode_body
 from detectors.witness.operator_input import REVOKED
 from outrider.base.errors import InputError
 from outrider.config.security import replace_secret
@@ -53,7 +53,9 @@ class KeptCommands:
             log.warning("kept_commands_unreadable", error=str(error))
             return
         self._commands = copy.commands
-        known = {(control.kind, control.key): control for control in await self._ledger.controls()}
+        known = {
+            (control.kind, control.key): control for control in await self._ledger.controls(NO_JOBS)
+        }
         receipt = known.get((RECEIPT, self._witness))
         if not copy.commands or (receipt is not None and receipt.origin.reason == copy.receipt):
             return

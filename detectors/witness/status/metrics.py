@@ -15,6 +15,7 @@ from prometheus_client.metrics_core import Metric as Family
 
 from detectors.core.leader.scheduler_view import ListedJob
 from detectors.ledger.incident_record import IncidentRecord
+from detectors.ledger.sweeps import Sweep
 from detectors.ledger.views import CouncilView, JobStatus, TrainingTotals
 from detectors.witness.status.node_states import STATES, NodeStates
 from detectors.witness.status.recent_state import RecentState
@@ -292,13 +293,20 @@ def coverage_readings(coverage: Coverage) -> Iterable[Reading]:
         yield "outrider_coverage_nodes", (kind, "blind"), float(coverage.blind[kind])
 
 
+def totals(jobs: Iterable[JobStatus], sweeps: Iterable[Sweep]) -> Iterable[Reading]:
+    """Yield whether training runs, and the jobs of each sweep by state."""
+    training = TrainingTotals.of(jobs)
+    yield "outrider_training_gpus", ("running",), float(training.gpus_running)
+    yield "outrider_training_gpus", ("idle",), float(training.gpus_idle)
+    for sweep in sweeps:
+        for state, count in sweep.states:
+            yield "outrider_sweep_jobs", (sweep.name, sweep.owner, state), float(count)
+
+
 def job_state(
     jobs: Mapping[str, JobStatus], recent: RecentState, records: Records
 ) -> Iterable[Reading]:
-    """Yield whether training runs, and each job's goodput, time-outs and loader stalls."""
-    training = TrainingTotals.of(jobs.values())
-    yield "outrider_training_gpus", ("running",), float(training.gpus_running)
-    yield "outrider_training_gpus", ("idle",), float(training.gpus_idle)
+    """Yield each job's state, goodput, time-outs and loader stalls."""
     stalls = Counter(
         record.subject.job
         for record in records.values()

@@ -8,6 +8,7 @@ from rich.box import SIMPLE
 from rich.table import Table
 from rich.text import Text
 
+from detectors.ledger.sweeps import split_sweeps
 from detectors.ledger.views import (
     ApprovalView,
     AuditView,
@@ -93,7 +94,11 @@ def print_status(status: StatusView) -> None:
     console.print(
         Text(f"{counted(status.nodes, 'node')}, free spares {spares}, deliverer {deliverer}")
     )
-    for job, line in status.jobs.items():
+    jobs, others, sweeps = split_sweeps(status.jobs, status.other_jobs)
+    for sweep in sweeps:
+        owner = f" ({sweep.owner})" if sweep.owner else ""
+        _print_whole(Text(plain(f"sweep {sweep.name}{owner}: {sweep.text}")))
+    for job, line in jobs.items():
         shown = f"{line.owner.namespace}/{line.name}" if line.owner.namespace else job
         ranks = counted(line.ranks, "rank")
         if line.shrunk_from:
@@ -118,7 +123,7 @@ def print_status(status: StatusView) -> None:
             _print_whole(Text(f"    {plain(full_text(line.standstill))}", style="bold red"))
         elif line.condition is not UNSET:
             _print_whole(Text(f"    {plain(condition_text(line.condition))}"))
-    for other in status.other_jobs:
+    for other in others:
         whose_id = f"id {other.id}, {other.namespace or other.user}"
         has_left = other.lifecycle not in ("running", "unknown")
         state = f"{other.lifecycle}, ran on" if has_left else f"{other.lifecycle} on"

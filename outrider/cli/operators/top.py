@@ -218,7 +218,7 @@ def _jobs_table(jobs: Sequence[JobLine], rates: StepRates, limit: int) -> Table:
     for job in jobs[:limit]:
         rate = 0.0 if job.standing else rates.per_minute(job.job)
         table.add_row(
-            Text(plain(job.job)),
+            Text(plain(job.sweep or job.job)),
             attempt_text(job.attempt),
             str(job.ranks or "?"),
             Text(plain(_state_text(job))),
