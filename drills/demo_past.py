@@ -135,7 +135,7 @@ class Past:
             began=own[0].begin,
             until=self._now,
             seen=self._now,
-            gpus=gpus,
+            gpus=int(gpus),
             launch="",
             attempt=1,
             step=0,

@@ -1,11 +1,13 @@
 """`outrider snapshots`: what operators see of the snapshots on disk, and what is removed."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
 from outrider.base.errors import InputError
 from outrider.cli.snapshots import snapshots
+from outrider.snapshots import validation
 from outrider.snapshots.digest import digest, seal, unseal
 from outrider.snapshots.fence import raise_fence
 from outrider.snapshots.layout import shard_name
@@ -114,6 +116,13 @@ def test_verify_finds_every_damaged_file(root, call):
     }
     assert "the digest does not match" in rows[50]["problem"]
     assert "a restore does not need it" in rows[30]["problem"]
+
+
+def test_verify_reads_each_manifest_once_for_the_comparison(root, call, monkeypatch):
+    read_set = Mock(wraps=validation.read_set)
+    monkeypatch.setattr(validation, "read_set", read_set)
+    assert call("verify")[0] == 0
+    assert sorted(read.args[0] for read in read_set.call_args_list) == [10, 20, 30, 40, 50]
 
 
 def test_a_damaged_fence_file_is_a_fault(root, call):

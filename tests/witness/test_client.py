@@ -59,3 +59,11 @@ def test_the_refusal_of_a_witness_is_final(tmp_path):
         pytest.raises(RefusedError, match="w1 refuses: no rights"),
     ):
         status_of(tmp_path, first, second)
+
+
+def test_an_outage_of_the_ledger_is_not_one_of_the_witnesses(tmp_path):
+    body = b'{"error": "etcd cannot be reached", "part": "ledger"}'
+    with server(503, body) as witness, pytest.raises(OutriderError) as caught:
+        status_of(tmp_path, witness)
+    assert str(caught.value).startswith("the ledger is down for w1")
+    assert "etcd cannot be reached" in str(caught.value)

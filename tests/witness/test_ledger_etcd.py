@@ -26,6 +26,7 @@ from detectors.ledger.protocol import (
     LedgerError,
     LedgerReplacedError,
     OrderTo,
+    TooLargeError,
 )
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import write_secret
@@ -61,6 +62,8 @@ async def commit(ledger: EtcdLedger, index: int, **parts: Any) -> None:
         Commit(term=lease.term, fence_before=fence, fence=fence + 1, incidents=(write,), **parts),
         "w1",
     )
+    if ledger.folding is not None:
+        await ledger.folding
 
 
 async def test_a_process_that_starts_after_a_new_base_knows_everything_once(
@@ -478,10 +481,31 @@ async def test_a_refused_compaction_does_not_cost_the_lease(
 
 
 async def test_an_entry_of_a_later_format_stops_the_reader(ledger: EtcdLedger) -> None:
-    await ledger._etcd.transact([], [put(ledger._key("log", "later"), b"format=2 ...")])
-    with pytest.raises(LedgerReplacedError, match="has format 2"):
+    await ledger._etcd.transact([], [put(ledger._key("log", "later"), b"format=3 ...")])
+    with pytest.raises(LedgerReplacedError, match="has format 3"):
         async with asyncio.timeout(60):
             while True:
                 await ledger.changed(0.1)
-    with pytest.raises(LaterFormatError, match="has format 2"):
+    with pytest.raises(LaterFormatError, match="has format 3"):
         await EtcdLedger(ledger._section).open()
+
+
+@pytest.mark.parametrize("size_bytes", [1_700_000, 3_000_000], ids=["etcd's limit", "gRPC's"])
+async def test_a_request_that_is_too_large_is_no_outage(
+    ledger: EtcdLedger, size_bytes: int
+) -> None:
+    with pytest.raises(TooLargeError):
+        await ledger._etcd.transact([], [put("/large", bytes(size_bytes))])
+
+
+async def test_a_vote_that_is_too_large_is_refused_for_good(ledger: EtcdLedger) -> None:
+    large = replace(a_vote(), reason=random.Random(1).randbytes(1 << 20).hex())
+    with pytest.raises(TooLargeError):
+        await ledger.put_votes([large])
+
+
+async def test_jobs_of_one_write_are_read_in_their_order(ledger: EtcdLedger) -> None:
+    await ledger.put_control(*(Control(kind="job", key=key, body=encoded({})) for key in "cab"))
+    first, *others = await ledger.controls()
+    assert await ledger.controls(first.number) == others
+    assert [entry.key for entry in others] == ["a", "b"]

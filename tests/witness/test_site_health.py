@@ -28,6 +28,9 @@ UP = {"w1": True, "w2": True, "w3": True}
         ({"witnesses": UP | {"w3": False}}, "degraded", ["quorum"]),
         ({"witnesses": UP | {"w2": False, "w3": False}}, "failing", ["quorum"]),
         ({"has_leader": False}, "failing", ["quorum"]),
+        ({"unwritten": {"w3": "full"}}, "degraded", ["ledger"]),
+        ({"unwritten": {"w2": "full", "w3": "full"}}, "failing", ["ledger"]),
+        ({"set_aside": "too large"}, "degraded", ["ledger"]),
         (
             {"witnesses": UP | {"w3": False}, "has_deliverer": False},
             "failing",

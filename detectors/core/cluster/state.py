@@ -6,6 +6,7 @@ The rules read it; it raises no suspicions itself.
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -81,7 +82,7 @@ class ClusterState:
         self.jobs: dict[str, JobState] = {}
         #: Node, or name -> the keys of its jobs, the one that started last at the end.
         self.node_jobs: dict[str, tuple[str, ...]] = {}
-        self._named: dict[str, tuple[str, ...]] = {}
+        self._named: dict[str, dict[str, None]] = {}
         #: Node -> the keys of its jobs that only their scheduler knows. The leader keeps this.
         self.listed_on: dict[str, set[str]] = {}
         #: Job whose GPUs a later one has got -> its last attempt. Late reports of that are ignored.
@@ -162,11 +163,11 @@ class ClusterState:
         key = job_key(name, job_id)
         if key in self.jobs:
             return key
-        named = self._named.get(name, ())
+        named = self._named.get(name, {})
         if job_id:
             return job_key(name) if job_key(name) in named else key
         on_node = [other for other in self.node_jobs.get(node or "", ()) if other in named]
-        return (on_node or named or (key,))[-1]
+        return next(reversed(on_node or named), key)
 
     def key_of(self, signal: Signal) -> str:
         """Return the key of a signal's job; empty: it names none."""
@@ -179,9 +180,16 @@ class ClusterState:
         key = self.key_of(signal)
         return signal if key in ("", signal.job) else msgspec.structs.replace(signal, job=key)
 
-    def named(self, name: str) -> list[JobState]:
-        """Return the jobs of one name, the one that started last at the end."""
-        return [self.jobs[key] for key in self._named.get(name, ())]
+    def named(self, name: str, newest: int | None = None) -> list[JobState]:
+        """Return the jobs of one name, or so many of them; the one that started last at the end."""
+        keys = islice(reversed(self._named.get(name, {})), newest)
+        return [self.jobs[key] for key in keys][::-1]
+
+    def sharing_nodes(self, state: JobState) -> list[JobState]:
+        """Return the other jobs of a job's name that have slots on its nodes, also ended ones."""
+        keys = {key: None for node in state.node_ranks for key in self.node_jobs.get(node, ())}
+        others = map(self.jobs.__getitem__, keys)
+        return [other for other in others if other.name == state.name and other is not state]
 
     def jobs_on(self, node: str) -> list[JobState]:
         """Return the jobs with a slot on `node`, except ended ones."""
@@ -334,11 +342,11 @@ class ClusterState:
         state.is_adopted = name not in self._configured
         t = observed_t(signal, payload, now)
         state.first_seen_t = NEVER if payload.observed_s is None else t
-        earlier = self.named(name)
+        earlier = name in self._named
         namespace = payload.owner.namespace if payload.owner else ""
         rivals = [
             other
-            for other in earlier
+            for other in self.sharing_nodes(state)
             if other is not unidentified and other.user in (None, payload.user)
             if not namespace or other.owner.namespace in ("", namespace)
             if self._has_gpus_of(state, other)
@@ -447,15 +455,17 @@ class ClusterState:
 
     def _add(self, state: JobState) -> None:
         self.jobs[state.key] = state
-        self._named[state.name] = (*self._named.get(state.name, ()), state.key)
+        self._named.setdefault(state.name, {})[state.key] = None
         for node in state.node_ranks:
             self.node_jobs[node] = (*self.node_jobs.get(node, ()), state.key)
 
     def _unlist(self, state: JobState) -> None:
-        for index, names in ((self._named, [state.name]), (self.node_jobs, state.node_ranks)):
-            for name in names:
-                if others := tuple(key for key in index.pop(name, ()) if key != state.key):
-                    index[name] = others
+        self._named.get(state.name, {}).pop(state.key, None)
+        if not self._named.get(state.name):
+            self._named.pop(state.name, None)
+        for node in state.node_ranks:
+            if others := tuple(key for key in self.node_jobs.pop(node, ()) if key != state.key):
+                self.node_jobs[node] = others
 
     def _forget(self, state: JobState) -> None:
         del self.jobs[state.key]

@@ -32,7 +32,7 @@ def renamed_details[Details: FaultDetails](
 
 
 def _find_key(form: str, vote: Vote | WitnessView, cluster: ClusterState) -> str:
-    if form in cluster.jobs or not cluster.named(form):
+    if form in cluster.jobs or not cluster.named(form, 1):
         return form
     if isinstance(vote, WitnessView):
         return cluster.find_key(form)

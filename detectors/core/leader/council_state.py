@@ -345,6 +345,11 @@ class CouncilState(Struct, kw_only=True):
         """Return the history of a job, which begins with this call if it has none."""
         return self.jobs.get(key) or self.jobs.setdefault(key, JobRecord())
 
+    def is_brought_back(self, key: str) -> bool:
+        """Return whether Outrider restarts a job: it is attached, or a restart was decided on."""
+        record = self.jobs.get(key)
+        return record is not None and (record.is_attached or record.restart is not None)
+
     def trouble_of(self, key: str) -> JobCondition | None:
         """Return the condition of a job, unless it simply trains or runs."""
         condition = record.condition if (record := self.jobs.get(key)) else None

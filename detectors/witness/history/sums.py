@@ -48,7 +48,7 @@ def summed(intervals: Collection[UsageInterval], team_of: TeamOf) -> list[UsageI
         if is_long(found) or found.use not in ("train", "unknown"):
             kept.append(replace(found, is_stepless=(found.job, found.run) in stepless))
             continue
-        key = (found.name, found.owner, found.use, team_of(found.job))
+        key: tuple[str | None, ...] = (found.name, found.owner, found.use, team_of(found.job))
         begin = found.begin
         while begin < found.end:
             hour = begin // HOUR_SECONDS

@@ -52,13 +52,13 @@ class JobAgenda:
     def note(self, keys: Iterable[str]) -> None:
         """Note that facts about jobs have changed."""
         for key in keys:
-            self._changed[self._is_brought_back(key)][key] = None
+            self._changed[self._known.is_brought_back(key)][key] = None
 
     def keep(self, keys: Iterable[str]) -> None:
         """Queue those jobs again whose state can change by time alone."""
         for key in keys:
             if self._known.trouble_of(key) and not self._known.jobs[key].is_inactive:
-                self._troubled[self._is_brought_back(key)][key] = None
+                self._troubled[self._known.is_brought_back(key)][key] = None
 
     def next_pass(self) -> list[str]:
         """Take the keys for one pass, in their order."""
@@ -70,7 +70,3 @@ class JobAgenda:
                 del queue[key]
                 due.add(key)
         return sorted(due)
-
-    def _is_brought_back(self, key: str) -> bool:
-        record = self._known.jobs.get(key)
-        return record is not None and (record.is_attached or record.restart is not None)

@@ -39,6 +39,8 @@ from outrider.model.refusals import OBSERVED, ActionRefusal
 #: the fleet's nodes.
 LARGE_GPUS: Final = 64
 LARGE_SHARE: Final = 0.1
+#: With so many jobs of its name, advice names a job by its key.
+NAMESAKES_MAX: Final = 64
 
 
 class FactFinder:
@@ -170,8 +172,9 @@ class FactFinder:
 
     def _command_name(self, state: JobState) -> str:
         """Return a job's name, or its key if a command could mean another job by that."""
-        others = (other for other in self._store.cluster.named(state.name) if other is not state)
-        return state.name if all(other.is_inactive for other in others) else state.key
+        named = self._store.cluster.named(state.name, NAMESAKES_MAX)
+        is_alone = all(other is state or other.is_inactive for other in named)
+        return state.name if is_alone and len(named) < NAMESAKES_MAX else state.key
 
     def _since(self, state: JobState, stop: JobStop | None, is_starting: bool, now: float) -> float:
         """Return when a job last trained, or started. It must not move with each view."""

@@ -8,6 +8,8 @@ from detectors.core.leader.jobs.attempt_progress import RUNS_MAX
 from detectors.core.leader.jobs.outages import Outages
 
 _ENDS: Final = ("cancelled", "completed", "failed", "gone", "ending")
+#: Jobs of one name that are all compared with each new one.
+SIBLINGS_MAX: Final = 32
 
 
 class Successors:
@@ -47,8 +49,18 @@ class Successors:
         return any(self._replaces(new, old, now) for new in later)
 
     def _of_same_run(self, state: JobState) -> list[JobState]:
-        named = self._store.cluster.named(state.name)
-        return [other for other in named if other is not state and other.run == state.run]
+        """Return the other jobs of a run; in a large sweep, only those that may matter to this one.
+
+        Those are the newest, those on its nodes, and those that Outrider would bring back.
+        """
+        cluster, known = self._store.cluster, self._store.known
+        found = cluster.named(state.name, SIBLINGS_MAX)
+        if len(found) == SIBLINGS_MAX:
+            down = (key for key, outage in known.outages.items() if not outage.given_up)
+            awaited = filter(known.is_brought_back, down)
+            found += (*cluster.sharing_nodes(state), *filter(None, map(cluster.jobs.get, awaited)))
+        others = {other.key: other for other in found if other is not state}
+        return [other for other in others.values() if other.run == state.run]
 
     def _replaces(self, new: JobState, old: JobState, now: float) -> bool:
         """Return whether `old` has stopped for good, and is not just a sibling in a sweep."""

@@ -1,0 +1,244 @@
+"""Arrays and sweeps on a real witness in simulated time: what is written, looked at and shown."""
+
+import asyncio
+from collections import Counter
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from detectors.core.leader.jobs import job_controller
+from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE
+from detectors.core.leader.jobs.successors import SIBLINGS_MAX, Successors
+from detectors.core.leader.jobs.sweeps import SWEEP_SECONDS
+from detectors.core.leader.stored_state import decode_state
+from detectors.ledger.protocol import LedgerError, TooLargeError
+from detectors.ledger.views import StatusView, read_view
+from detectors.witness.engine_runner import JOBS_AT_ONCE, SET_ASIDE_SECONDS
+from drills.harness.settings import node_settings
+from outrider.cli.operators.terminal_output import print_status
+from outrider.incidents import Vote
+from outrider.model.site_health import HealthCheck
+from outrider.signals import Signal
+from testbed.stepped_witness import SteppedClock, SteppedWitness
+
+TASKS = 400
+
+
+class Site:
+    def __init__(self, witness):
+        self.witness = witness
+        self.webhooks = []
+        self.name = ""
+
+    def start(self, tasks, user="ada", **more):
+        for task in tasks:
+            owner = {"user": user, "job_name": "scan"}
+            self._tell(task, "job", 1, slots=[[f"n{task // 8}", task % 8]], owner=owner, **more)
+
+    def end(self, tasks, code):
+        for task in tasks:
+            self._tell(task, "process_exit", code, rank=0)
+
+    def _tell(self, task, kind, value, rank=None, **data):
+        data |= {"launch": str(task + 100), "attempt": 1}
+        where = {"job": self.name or f"slurm-{task + 100}", "node": f"n{task // 8}", "rank": rank}
+        now = self.witness.clock.now
+        self.witness.hear(
+            Signal(t=now, kind=kind, value=value, source="processes", data=data, **where)
+        )
+
+    def break_gpu(self, node):
+        now = self.witness.clock.now
+        self.witness.hear(Signal(t=now, kind="xid", value=79, node=node, gpu=0, source="kmsg"))
+
+    async def written(self):
+        engine = self.witness.engine
+        while engine._votes or engine._new_jobs:
+            await asyncio.sleep(0.001)
+        await self.witness.ledger.leader_state()  # it waits behind the last write
+
+    async def wait(self, turns, seconds=1.0):
+        for _ in range(turns):
+            self.witness.clock.now += seconds
+            self.witness.engine.advance()
+            await self.written()
+            self.webhooks += await self.witness.turn()
+
+    async def conditions(self):
+        state = decode_state((await self.witness.ledger.leader_state()).council)
+        return Counter(job.condition.reason_code for job in state.jobs.values())
+
+    async def health(self):
+        return (await self.witness.health.verdict()).state_of(HealthCheck.LEDGER)
+
+    def series(self, name):
+        return {labels: value for at, labels, value in self.witness._readings() if at == name}
+
+
+@pytest.fixture
+async def site(tmp_path):
+    fleet = "".join(node_settings(f"n{node}", gpus=8) for node in range(TASKS // 8 + 1))
+    witness = SteppedWitness(tmp_path, f'[site]\nmode = "act"\n{fleet}', SteppedClock(), 1000)
+    async with witness.leading():
+        yield Site(witness)
+
+
+async def test_only_the_jobs_of_its_node_are_written_ahead_of_a_vote(site, monkeypatch):
+    ledger, writes = site.witness.ledger, []
+
+    def noting(put):
+        async def note(*items):
+            writes.append(items)
+            await put(*items)
+
+        return note
+
+    for name in ("put_control", "put_votes"):
+        monkeypatch.setattr(ledger, name, noting(getattr(ledger, name)))
+    site.start(range(TASKS))
+    site.break_gpu("n49")
+    await site.written()
+    own, (votes,), *others = writes
+    assert {entry.job.node for entry in own} == {"n49"} and len(own) == 8
+    assert any(isinstance(vote, Vote) for vote in votes)
+    assert [len(batch) for batch in others] == [JOBS_AT_ONCE, TASKS - 8 - JOBS_AT_ONCE]
+
+
+async def test_a_turn_looks_at_a_bounded_number_of_jobs_and_all_get_theirs(site, monkeypatch):
+    site.start(range(TASKS))
+    await site.wait(8)
+    site.end(range(TASKS), -15)
+    derive, derived = job_controller.derive, []
+    monkeypatch.setattr(job_controller, "derive", lambda facts: derived.append(1) or derive(facts))
+    for _ in range(12):
+        await site.wait(1)
+        assert len(derived) <= 3 * QUEUED_AT_ONCE
+        derived.clear()
+    assert await site.conditions() == {"stopped": TASKS}
+
+
+async def test_a_new_job_is_not_compared_with_each_one_of_its_name(site, monkeypatch):
+    compared = Mock(return_value=False)
+    monkeypatch.setattr(Successors, "_replaces", compared)
+    site.name = "train"
+    site.start(range(TASKS))
+    await site.wait(1)
+    assert 0 < compared.call_count <= TASKS * SIBLINGS_MAX
+
+
+@pytest.mark.parametrize(("code", "reason"), [(-15, "stopped"), (1, "program_failed")])
+async def test_views_leave_out_settled_ends_and_the_next_leader_keeps_them(site, code, reason):
+    site.start(range(20))
+    await site.wait(1)
+    site.end(range(20), code)
+    await site.wait(40, 3.0)
+    assert site.witness.leader._council.quorum.views["w1"].view.stops == {}
+    await site.witness.leader._take_over()
+    await site.wait(5)
+    assert await site.conditions() == {reason: 20}
+
+
+async def test_a_state_of_version_12_gets_the_ends_of_its_jobs(site):
+    site.start(range(2))
+    await site.wait(1)
+    site.end([0], -15)
+    site.end([1], 1)
+    await site.wait(30, 3.0)
+    stored = msgspec.json.decode((await site.witness.ledger.leader_state()).council)
+    ends = [job.pop("end")[1] for job in stored["jobs"].values()]
+    jobs = decode_state(msgspec.json.encode(stored | {"version": 12})).jobs.values()
+    assert [(job.end[1].kind, job.end[1].incarnation) for job in jobs] == [
+        (end["kind"], end["incarnation"]) for end in ends
+    ]
+
+
+async def test_the_failures_of_a_sweep_are_one_incident_with_their_count(site):
+    site.start(range(30))
+    site.start([40], user="bob")
+    await site.wait(1)
+    for tasks in (range(10), range(10, 20), [40], range(20, 30)):
+        site.end(tasks, 1)
+        await site.wait(10, 3.0)
+    await site.wait(10, SWEEP_SECONDS / 10)
+    kinds = Counter(row.type for row in site.webhooks)
+    assert kinds == {"incident.confirmed": 2, "incident.resolved": 2}
+    ours, other = (found.view() for found in await site.witness.ledger.incidents())
+    assert "30 jobs of scan have failed" in ours.explanation
+    assert other.subject.job == "slurm-140" and "jobs of" not in other.explanation
+
+
+async def test_a_task_of_a_failing_sweep_does_not_hide_its_broken_gpu(site):
+    site.start(range(16))
+    await site.wait(1)
+    site.end(range(9), 1)
+    await site.wait(5, 3.0)
+    site.break_gpu("n1")
+    await site.wait(2)
+    told = (msgspec.json.decode(row.body)["data"] for row in site.webhooks)
+    assert "gpu.fallen_off_bus" in {data["fault"] for data in told}
+
+
+async def test_a_sweep_is_one_line_and_one_series_for_each_state(site, capsys):
+    site.start(range(30))
+    site.start([40], user="bob")
+    await site.wait(1)
+    site.end(range(12), 1)
+    await site.wait(8, 3.0)
+    assert site.series("outrider_sweep_jobs") == {
+        ("scan", "ada", "running"): 18,
+        ("scan", "ada", "failed"): 12,
+    }
+    assert set(site.series("outrider_training_state")) == {("slurm-140", "running")}
+    status = await site.witness.status()
+    assert len(status.jobs) == 31, "programs still get each job"
+    print_status(read_view(StatusView, msgspec.Raw(msgspec.json.encode(status))))
+    lines = capsys.readouterr().out.splitlines()
+    assert "sweep scan (ada): 30 jobs: 18 running, 12 failed" in lines
+    assert sum(line.startswith("job ") for line in lines) == 1
+
+
+async def test_a_vote_that_the_ledger_can_never_take_holds_up_no_other(site, monkeypatch):
+    put = site.witness.ledger.put_votes
+
+    async def refuse(votes):
+        if any(isinstance(vote, Vote) and vote.subject.node == "n1" for vote in votes):
+            raise TooLargeError("too large")
+        await put(votes)
+
+    monkeypatch.setattr(site.witness.ledger, "put_votes", refuse)
+    site.break_gpu("n1")
+    site.break_gpu("n2")
+    await site.wait(1)
+    assert [found.view().subject.node for found in await site.witness.ledger.incidents()] == ["n2"]
+    assert site.series("outrider_witness_writes_set_aside_total") == {(): 1}
+    assert await site.health() == "degraded"
+    monkeypatch.undo()
+    await site.wait(1, SET_ASIDE_SECONDS)
+    assert await site.health() == "healthy"
+
+
+async def test_health_fails_while_no_votes_are_written(site, monkeypatch):
+    tried = asyncio.Event()
+
+    async def refuse(_votes):
+        tried.set()
+        raise LedgerError("database space exceeded")
+
+    monkeypatch.setattr(site.witness.ledger, "put_votes", refuse)
+    site.break_gpu("n1")
+    await tried.wait()
+    assert await site.health() == "failing"
+    assert site.series("outrider_witness_votes_unwritable") == {(): 1}
+    monkeypatch.undo()
+    await site.wait(1)
+    assert await site.health() == "healthy"
+    assert len(await site.witness.ledger.incidents()) == 1
+
+
+async def test_the_leader_notices_a_running_witness_whose_views_do_not_arrive(site):
+    leader = site.witness.leader
+    await site.wait(1)
+    assert leader.without_views(["w1", "w2"]) == []
+    await site.wait(6, 3.0)
+    assert leader.without_views(["w1", "w2"]) == ["w2"]
