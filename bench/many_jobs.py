@@ -1,6 +1,6 @@
-"""One job on each GPU of a cluster, against a real witness and ledger, in simulated time.
+"""A sweep whose jobs all fail, against a real witness and ledger, in simulated time.
 
-python bench/many_jobs.py [--jobs 10000]
+python bench/many_jobs.py [--jobs 4000]
 """
 
 import argparse
@@ -9,98 +9,79 @@ import logging
 import resource
 import tempfile
 import time
+from collections import Counter
 from pathlib import Path
-from typing import Final
+from statistics import mean
+from typing import Any, Final
 
+from detectors.witness.leading.leader import POLL_SECONDS
 from detectors.witness.logs import set_up_logs
 from drills.harness.settings import node_settings
 from outrider.signals import Signal
 from testbed.stepped_witness import SteppedClock, SteppedWitness
 
 GPUS: Final = 8
-TURNS: Final = 10
+FAILING_SECONDS: Final = 240
 
 
 async def measure(folder: Path, jobs: int) -> None:
-    """Start the jobs, let them run, fail a GPU under one, end many, and print the figures."""
+    """Start the jobs, let them exit with 1, and print the cost of the leader's turns."""
     clock = SteppedClock()
     fleet = "".join(node_settings(f"n{node}", gpus=GPUS) for node in range(-(-jobs // GPUS)))
-    site = '[site]\nmode = "act"\n'
-    witness = SteppedWitness(folder, site + fleet, clock, 50_000)
+    witness = SteppedWitness(folder, '[site]\nmode = "act"\n' + fleet, clock, 50_000)
+    webhooks: Counter[str] = Counter()
+
+    def tell(number: int, kind: str, rank: int | None = None, **data: Any) -> None:
+        signal = Signal(
+            t=clock.now,
+            kind=kind,
+            value=1,
+            job=f"slurm-{number}",
+            node=f"n{number // GPUS}",
+            rank=rank,
+            source="processes",
+            data={"launch": str(number), "attempt": 1, **data},
+        )
+        witness.hear(signal)
+
+    async def turn() -> float:
+        clock.now += POLL_SECONDS
+        witness.engine.advance()
+        await asyncio.sleep(0.002)
+        await witness.controls.read()
+        await witness.ledger.acquire("leader", witness.holder)
+        began = time.process_time()
+        await witness.leader._work()
+        spent = time.process_time() - began
+        for row in await witness.ledger.due(clock.now):
+            webhooks[row.type] += 1
+            await witness.ledger.mark_done(row.id)
+        return spent
+
+    def show(what: str, costs: list[float]) -> None:
+        print(f"a turn {what}: {mean(costs):.3f} CPU s on average, {max(costs):.3f} at most")
+
     async with witness.leading():
-        began = time.process_time()
-        for number in range(jobs):
-            node = f"n{number // GPUS}"
-            data = {"launch": str(number), "attempt": 1, "slots": [[node, number % GPUS]]}
-            job = f"slurm-{number}"
-            witness.hear(
-                Signal(
-                    t=clock.now,
-                    kind="job",
-                    value=1,
-                    job=job,
-                    node=node,
-                    source="processes",
-                    data=data,
-                )
-            )
-        while len(await witness.ledger.controls()) < len(witness.engine.jobs):
-            await asyncio.sleep(1.0)
         await witness.turn()
-        print(f"{len(witness.engine.jobs)} jobs start: {time.process_time() - began:.1f} CPU s")
-        began = time.process_time()
-        for _ in range(TURNS):
-            clock.now += 1.0
-            await witness.turn()
-        print(f"a second of the leader: {(time.process_time() - began) / TURNS:.3f} CPU s")
-        began = time.process_time()
-        witness.hear(Signal(t=clock.now, kind="xid", value=79, node="n0", gpu=3, source="kmsg"))
-        restarts = 0
-        for _ in range(100):
-            clock.now += 0.01
-            if restarts := sum(row.action == "restart" for row in await witness.turn()):
-                break
-        print(f"from an Xid to {restarts} restart: {time.process_time() - began:.2f} CPU s")
+        for number in range(jobs):
+            tell(number, "job", slots=[[f"n{number // GPUS}", number % GPUS]])
+        show(f"as {jobs} jobs start", [await turn() for _ in range(jobs // 40)])
+        costs = []
+        for at in range(turns := int(FAILING_SECONDS / POLL_SECONDS)):
+            for number in range(at * jobs // turns, (at + 1) * jobs // turns):
+                tell(number, "process_exit", 0)
+            costs.append(await turn())
+        show("as they fail", costs)
+        show("in the next minute", [await turn() for _ in range(int(60 / POLL_SECONDS))])
         state = (await witness.ledger.leader_state()).council or b""
         memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3
-        print(f"state {len(state) / 1e3:.0f} kB, peak memory {memory:.0f} MB")
-        for code in (0, 1):
-            numbers = range(GPUS + code, jobs, 5)
-            seconds = await end_together(witness, clock, numbers, code)
-            print(f"{len(numbers)} jobs exit with {code}, the longest turn: {seconds:.1f} CPU s")
-
-
-async def end_together(
-    witness: SteppedWitness, clock: SteppedClock, numbers: range, code: int
-) -> float:
-    """Let jobs exit at once, and return the CPU seconds of the longest turn of the next minute."""
-    began = time.process_time()
-    for number in numbers:
-        witness.hear(
-            Signal(
-                t=clock.now,
-                kind="process_exit",
-                value=code,
-                job=f"slurm-{number}",
-                node=f"n{number // GPUS}",
-                rank=0,
-                source="processes",
-                data={"launch": str(number), "attempt": 1},
-            )
-        )
-    longest = 0.0
-    for _ in range(20):
-        clock.now += 3.0
-        await witness.turn()
-        longest = max(longest, time.process_time() - began)
-        began = time.process_time()
-    return longest
+        print(f"state {len(state) / 1e6:.1f} MB, peak memory {memory:.0f} MB, {dict(webhooks)}")
 
 
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--jobs", type=int, default=10_000)
+    parser.add_argument("--jobs", type=int, default=4_000)
     options = parser.parse_args()
     set_up_logs(logging.WARNING)
     with tempfile.TemporaryDirectory() as folder:

@@ -66,6 +66,8 @@ WHOLE_STATE_BYTES_MAX: Final = 16 << 10
 #: Where that state is cut for comparison: at each incident, at the id of each job, and at one in 16
 #: of the hashes in any table. Any other texts would only make the changes larger.
 STATE_MARKS: Final = ('{"id":', "@", ',"0')
+#: A commit counts as one more entry for so much state: a process that starts must rebuild each.
+STATE_BYTES_AN_ENTRY: Final = 500_000
 #: Beginning of a value that has several votes.
 VOTES: Final = b"votes:"
 
@@ -280,7 +282,7 @@ class Replica:
 
     Attributes:
         revision: the etcd revision up to which the log was applied.
-        entries: number of entries applied since the last base.
+        entries: number of entries applied since the last base; see `STATE_BYTES_AN_ENTRY`.
         refused_entries: number of entries that could not be read, or were not signed.
     """
 
@@ -387,6 +389,7 @@ class Replica:
             case CommitEntry(commit):
                 if isinstance(entry, ChangesEntry):
                     commit = entry.completed(statements.council_state(database))
+                    self.entries += len(commit.council or b"") // STATE_BYTES_AN_ENTRY
                 return statements.write_commit(database, commit, now, self._section, first_order)
             case MarkEntry(row, state, detail):
                 return statements.mark_row(database, row, state, detail)

@@ -49,8 +49,14 @@ def job_id_of(launch: str) -> str:
 
 
 def sweep_name(name: str, job_id: str, scheduler_name: str) -> str:
-    """Return the name that the jobs of an array or a sweep share. `slurm-ID` is Outrider's own."""
-    return (scheduler_name or "slurm-*") if name == f"slurm-{job_id_of(job_id)}" else name
+    """Return the name that the jobs of an array or a sweep share.
+
+    `slurm-ID` is Outrider's own name for a job, and the example scripts call a task `NAME-INDEX`.
+    """
+    if name == f"slurm-{job_id_of(job_id)}":
+        return scheduler_name or "slurm-*"
+    stem, _, index = name.rpartition("-")
+    return stem if stem and stem == scheduler_name and index.isdecimal() else name
 
 
 def spare_comment(launch: str) -> str:
