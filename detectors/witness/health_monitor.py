@@ -67,7 +67,7 @@ class HealthMonitor:
         is_up = {name: presence.is_up.get(name, name == presence.name) for name in presence.names}
         silent = self._leader.without_views(name for name in is_up if is_up[name])
         unwritten = dict.fromkeys(silent, "the leader gets no view from it")
-        if error := self._engine.ledger_error:
+        if error := self._engine.ledger_error or self._leader.ledger_error:
             # This verdict is the leader's, or stands in for it. Then no commit is written either.
             unwritten = dict.fromkeys(presence.names, error)
         self._services = ServiceFacts(

@@ -17,7 +17,7 @@ from detectors.core.leader.scheduler_view import (
     SchedulerViews,
 )
 from detectors.core.leader.stored_state import encode_state
-from detectors.core.witness.witness_views import EXTRA_VIEWS_MAX
+from detectors.core.witness.witness_views import EXTRA_JOBS_MAX, EXTRA_VIEWS_MAX
 from detectors.ledger.etcd_client import VALUE_BYTES_MAX
 from detectors.ledger.views import read_leader_state, read_view
 from detectors.witness.intake.scheduler_stops import SchedulerStops
@@ -315,6 +315,8 @@ async def test_each_of_ten_thousand_gpus_may_have_a_job():
         await site.readers[0].once()
         assert len(site.controls["s"].body) < VALUE_BYTES_MAX
     site.council.advance(site.now)
+    while site.council.next_deadline() == site.now:
+        site.council.advance(site.now)
     assert site.states() == {job.id: "running" for job in jobs}
 
 
@@ -468,7 +470,8 @@ def test_jobs_that_fail_together_do_not_each_cost_a_view_of_all_jobs():
         data = {"launch": job.id, "attempt": 1}
         fields = {"job": job.name, "node": job.nodes[0], "rank": 0, "value": -9, "data": data}
         decisions += engine.observe(Signal(t=site.now, kind="process_exit", **fields), site.now)
-    assert sum(isinstance(each, WitnessView) for each in decisions) == EXTRA_VIEWS_MAX
+    views = sum(isinstance(each, WitnessView) for each in decisions)
+    assert views == min(EXTRA_VIEWS_MAX, -(-EXTRA_JOBS_MAX // len(jobs)))
     (view,) = (each for each in engine.advance(site.now + 1) if isinstance(each, WitnessView))
     assert [stop.kind for stop in view.stops.values()].count("dead") == len(jobs)
 

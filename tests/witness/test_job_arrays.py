@@ -1,8 +1,11 @@
 """Arrays and sweeps on a real witness in simulated time: what is written, looked at and shown."""
 
 import asyncio
+import sqlite3
+import zlib
 from collections import Counter
-from unittest.mock import Mock
+from contextlib import closing
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -12,7 +15,9 @@ from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE
 from detectors.core.leader.jobs.successors import SIBLINGS_MAX, Successors
 from detectors.core.leader.jobs.sweeps import SWEEP_SECONDS
 from detectors.core.leader.stored_state import decode_state
-from detectors.ledger.protocol import LedgerError, TooLargeError
+from detectors.ledger.etcd_replica import commit_entry, pack, unpack
+from detectors.ledger.protocol import Commit, LedgerError, TooLargeError
+from detectors.ledger.statements import prepare
 from detectors.ledger.views import StatusView, read_view
 from detectors.witness.engine_runner import JOBS_AT_ONCE, SET_ASIDE_SECONDS
 from drills.harness.settings import node_settings
@@ -234,6 +239,49 @@ async def test_health_fails_while_no_votes_are_written(site, monkeypatch):
     await site.wait(1)
     assert await site.health() == "healthy"
     assert len(await site.witness.ledger.incidents()) == 1
+
+
+async def test_health_fails_while_the_ledger_takes_no_commit(site, monkeypatch):
+    leader = site.witness.leader
+    monkeypatch.setattr(
+        site.witness.ledger, "commit", AsyncMock(side_effect=TooLargeError("large"))
+    )
+    site.break_gpu("n1")
+    await site.written()
+    running = asyncio.create_task(leader.run())
+    while not leader.ledger_error:
+        await asyncio.sleep(0.001)
+    assert await site.health() == "failing"
+    monkeypatch.undo()
+    while leader.ledger_error:
+        await asyncio.sleep(0.001)
+    running.cancel()
+    await asyncio.wait([running])
+    assert len(await site.witness.ledger.incidents()) == 1
+
+
+async def test_a_commit_on_etcd_has_only_the_jobs_that_have_changed(site):
+    site.start(range(TASKS))
+    await site.wait(8)
+    before = (await site.witness.ledger.leader_state()).council
+    site.end([7, 300], 1)
+    await site.wait(6, 3.0)
+    after = (await site.witness.ledger.leader_state()).council
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as database:
+        prepare(database)
+        database.execute("INSERT INTO meta VALUES ('council', ?)", (before.decode(),))
+        commit = Commit(term=1, fence_before=0, fence=0, council=after)
+        entry = unpack(pack(commit_entry(commit, 0, database)))
+    assert entry.completed(before.decode()) == commit
+    assert len(msgspec.json.encode(entry)) < len(after) / 5
+
+
+def test_changes_in_format_1_of_etcd_are_read():
+    state = b'a{"id":new{"id":c'
+    commit = {"term": 1, "fence_before": 0, "fence": 0}
+    entry = {"type": "changes", "commit": commit, "pieces": [[0, 1], "new", [14, 15]]}
+    stored = zlib.compress(msgspec.json.encode(entry | {"checksum": zlib.crc32(state)}))
+    assert unpack(stored).completed('a{"id":b{"id":c').council == state
 
 
 async def test_the_leader_notices_a_running_witness_whose_views_do_not_arrive(site):

@@ -490,6 +490,7 @@ async def test_an_entry_of_a_later_format_stops_the_reader(ledger: EtcdLedger) -
         await EtcdLedger(ledger._section).open()
 
 
+@pytest.mark.filterwarnings("ignore:Sending a large body")
 @pytest.mark.parametrize("size_bytes", [1_700_000, 3_000_000], ids=["etcd's limit", "gRPC's"])
 async def test_a_request_that_is_too_large_is_no_outage(
     ledger: EtcdLedger, size_bytes: int

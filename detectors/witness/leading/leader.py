@@ -279,6 +279,8 @@ class Leader:
         self.errors = 0
         #: Why the state of the last leader cannot be taken over; empty: it can.
         self.refusal = ""
+        #: Why its last turn failed in the ledger; empty: it did not, or another witness leads.
+        self.ledger_error = ""
         self.counts = DecisionCounts()
         self._ledger = ledger
         self._engine = engine
@@ -385,6 +387,7 @@ class Leader:
                     await asyncio.sleep(POLL_SECONDS)  # it may be refused again and again
                 except LedgerError as error:
                     log.warning("ledger_unreachable", error=str(error))
+                    self.ledger_error = str(error)
                     self._step_down()
                     await asyncio.sleep(POLL_SECONDS)
                 except LaterFormatError as error:
@@ -413,6 +416,7 @@ class Leader:
         """Take the lease if it is free, and work until it is lost."""
         lease = await self._ledger.acquire("leader", self.holder)
         if lease is None:
+            self.ledger_error = ""
             if self._council is not None:
                 self._step_down()
             await self._sleep_until(self._clock.monotonic() + self._lease_seconds / 3)
@@ -425,6 +429,7 @@ class Leader:
             while not renewals.done():
                 now = self._clock.monotonic()
                 await self._work()
+                self.ledger_error = ""
                 await self._sleep_until(self._next_turn(now))
         finally:
             renewals.cancel()

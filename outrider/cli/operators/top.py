@@ -19,6 +19,7 @@ lazy from rich.live import Live
 lazy from rich.table import Table
 lazy from rich.text import Text
 
+from detectors.ledger.sweeps import split_sweeps
 from detectors.ledger.views import IncidentView, JobLine, StatusView
 from outrider.base.command_line.options import config_option
 from outrider.base.errors import OutriderError
@@ -150,9 +151,8 @@ def screen(
 
     warnings = status.warnings
     nodes = node_texts(status)
-    outages = [
-        job.standstill for job in status.jobs.values() if job.standstill is not msgspec.UNSET
-    ]
+    single = split_sweeps(status.jobs)[0].values()
+    outages = [job.standstill for job in single if job.standstill is not msgspec.UNSET]
     lines = 1_000_000
     if height is not None:
         lines = max(4, height - HEAD_LINES - len(warnings) - 2 * (len(outages) + len(nodes)) - 7)

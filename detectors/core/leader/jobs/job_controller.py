@@ -124,7 +124,6 @@ class JobController:
             record = self._known.job(state.key)
             if self.progress.is_moving(state):
                 record.stopped_by = ""
-                record.end = None
             elif incident and facts.stop and not facts.is_stalled:
                 record.stopped_by = record.stopped_by or incident.id
             if self._has_told_owner(state, condition, facts) or self._is_over(facts):
@@ -272,8 +271,7 @@ class JobController:
             is_over = facts.is_given_up or condition.reason_code in WITHOUT_RANKS or not is_wanted
             state.is_inactive = self._known.job(state.key).is_inactive = is_over
         self._known.job(state.key).condition = condition
-        if state.is_inactive:
-            self.outages.record_end(state, facts.now)
+        self.outages.record_end(state, facts.now)
 
     def give_up(
         self,

@@ -217,7 +217,9 @@ class Outages:
     def record_end(self, state: JobState, now: float) -> None:
         """Record how the ranks of a job that is over have ended: views will not repeat that."""
         record = self._known.job(state.key)
-        stop = self._most_informative(self._heard_stops(state, now))
+        if record.end is not None and self._is_moving(state, now):
+            record.end = None
+        stop = self._most_informative(self._heard_stops(state, now)) if state.is_inactive else None
         if stop is not None and stop.is_end:
             end = msgspec.structs.replace(stop, seconds=0.0)
             if record.end is None or record.end[1] != end:
