@@ -162,6 +162,11 @@ class JobTime:
     def __init__(self, accounts: Iterable[Account] = ()) -> None:
         self.accounts = {account.key: account for account in accounts}
         self.closed: list[UsageInterval] = []
+        #: The names of accounts with steps, and of some that have had them.
+        self._stepping = self._names_with_steps()
+
+    def _names_with_steps(self) -> set[str]:
+        return {account.job for account in self.accounts.values() if account.step >= 0}
 
     def add_step(
         self, job: str, now: JobNow, wall: float, step: int, step_seconds: float | None
@@ -203,6 +208,7 @@ class JobTime:
         account.launch, account.attempt, account.is_restarted = launch, now.attempt, False
         self._add(account, "train" if step > account.best else "redo", wall)
         account.step = step
+        self._stepping.add(account.job)
         account.best = max(account.best, step)
         account.seen = max(account.seen, wall)
 
@@ -212,9 +218,9 @@ class JobTime:
 
     def may_continue_a_run(self, job: str) -> bool:
         """Return whether a job has no steps yet, and another of its name has."""
-        if self.has_steps(job):
-            return False
         name = name_of(job)
+        if self.has_steps(job) or name not in self._stepping:
+            return False
         return any(
             other.job == name and other.step >= 0 and not other.is_finished
             for other in self.accounts.values()
@@ -253,6 +259,7 @@ class JobTime:
         released = [job for job, account in self.accounts.items() if account.is_released]
         for job in released[:-RELEASED_MAX]:
             del self.accounts[job]
+        self._stepping = self._names_with_steps()
 
     def _follow_ranks(self, account: Account, now: JobNow, wall: float) -> None:
         """Count a plain job's time as lost from the failure of its ranks to its next start."""
