@@ -64,6 +64,8 @@ OPERATIONS = 100
 SINGLE_VOTES_MAX = 16
 #: Larger ones do too, because a shared value is compressed: etcd keeps every revision of a key.
 SINGLE_VOTES_BYTES_MAX = 8 << 10
+#: More controls at once share an entry of the log.
+SINGLE_CONTROLS_MAX = 8
 #: How often old revisions are compacted, seconds, and how many are kept for watches that are late.
 COMPACT_SECONDS = 300.0
 REVISIONS_KEPT = 10_000
@@ -277,7 +279,11 @@ class EtcdLedger:
         return bool(await self._append(etcd_replica.RequeueEntry(row_id)))
 
     async def put_control(self, *controls: Control) -> None:
-        await self._append(etcd_replica.ControlsEntry(controls))
+        if len(controls) > SINGLE_CONTROLS_MAX:
+            await self._append(etcd_replica.ControlsEntry(controls))
+            return
+        for control in controls:
+            await self._append(etcd_replica.ControlEntry(control))
 
     async def put_audit(self, entries: list[AuditRecord]) -> None:
         await self._append(etcd_replica.AuditEntry(entries))

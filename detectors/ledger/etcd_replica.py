@@ -43,8 +43,8 @@ from outrider.protocol.wire import UNREADABLE
 
 log = structlog.get_logger()
 
-#: Of entries and the base. Format 1 has no mark, one control in an entry, and other cuts of the
-#: council's state; the base still has it.
+#: Of entries and the base. Format 2 adds entries of many controls, and cuts the council's state in
+#: other places. All else keeps format 1, so that witnesses can be upgraded one at a time.
 FORMAT: Final = 2
 _MARKED: Final = f"{MARK}{FORMAT} ".encode()
 #: Order numbers reserved for each revision.
@@ -61,8 +61,8 @@ APPLY_SECONDS: Final = 5.0
 STALE_SECONDS: Final = 3.0
 #: Wait before a broken watch is started again, seconds.
 RETRY_SECONDS: Final = 0.2
-#: Of a larger state of the council, a dozen incidents, only the changes are written.
-WHOLE_STATE_BYTES_MAX: Final = 16 << 10
+#: Of a larger state of the council, some hundred incidents or jobs, only the changes are written.
+WHOLE_STATE_BYTES_MAX: Final = 256 << 10
 #: Where that state is cut for comparison: at each incident, at the id of each job, and at one in 16
 #: of the hashes in any table. Any other texts would only make the changes larger.
 STATE_MARKS: Final = ('{"id":', "@", ',"0')
@@ -230,7 +230,8 @@ _vote_decoder = msgspec.json.Decoder(tuple[float, msgspec.Raw])
 
 def pack(entry: Entry) -> bytes:
     """Return an entry as stored in etcd; compressed, because a commit has the council's state."""
-    return _MARKED + zlib.compress(_encoder.encode(entry), 1)
+    mark = _MARKED if isinstance(entry, ChangesEntry | ControlsEntry) else b""
+    return mark + zlib.compress(_encoder.encode(entry), 1)
 
 
 def unpack(value: bytes) -> Entry:

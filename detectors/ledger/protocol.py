@@ -450,7 +450,7 @@ class Ledger(Outbox, Protocol):
         ...
 
     async def put_control(self, *controls: Control) -> None:
-        """Write entries in one transaction; one whose `seconds_left` is 0 is deleted."""
+        """Write entries in order, many at once; one whose `seconds_left` is 0 is deleted."""
         ...
 
     async def controls(self, jobs_after: int = 0) -> list[Control]:

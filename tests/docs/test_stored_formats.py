@@ -47,7 +47,7 @@ NUMBERS = {
     "site file": {site.FORMAT},
     "node credential": {credentials.CREDENTIAL_FORMAT},
     "SQLite ledger": {statements.VERSION},
-    "entry in etcd": {etcd_replica.FORMAT},
+    "entry in etcd": {1, etcd_replica.FORMAT},
     "council's state": {council_state.STATE_VERSION},
     "a witness's signals": {state_folder.FORMAT},
     "journal": {journal_lines.FORMAT},

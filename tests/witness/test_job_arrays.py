@@ -260,7 +260,8 @@ async def test_health_fails_while_the_ledger_takes_no_commit(site, monkeypatch):
     assert len(await site.witness.ledger.incidents()) == 1
 
 
-async def test_a_commit_on_etcd_has_only_the_jobs_that_have_changed(site):
+async def test_a_commit_on_etcd_has_only_the_jobs_that_have_changed(site, monkeypatch):
+    monkeypatch.setattr("detectors.ledger.etcd_replica.WHOLE_STATE_BYTES_MAX", 0)
     site.start(range(TASKS))
     await site.wait(8)
     before = (await site.witness.ledger.leader_state()).council

@@ -506,7 +506,9 @@ async def test_a_vote_that_is_too_large_is_refused_for_good(ledger: EtcdLedger) 
 
 
 async def test_jobs_of_one_write_are_read_in_their_order(ledger: EtcdLedger) -> None:
-    await ledger.put_control(*(Control(kind="job", key=key, body=encoded({})) for key in "cab"))
+    await ledger.put_control(
+        *(Control(kind="job", key=key, body=encoded({})) for key in "zabcdefghi")
+    )
     first, *others = await ledger.controls()
     assert await ledger.controls(first.number) == others
-    assert [entry.key for entry in others] == ["a", "b"]
+    assert [entry.key for entry in others] == list("abcdefghi")
