@@ -31,6 +31,11 @@ def in_format_1(line):
         "--aws_secret_access_key={}",
         "--hf-token {} --verbose",
         "db.password={}",
+        "--admin_password {}",
+        "--adminPassword={}",
+        "--db_pass {}",
+        "--smtp-pwd {}",
+        "mlflow.auth.credentials={}",
         "--uri https://me:{}@tracker.example/runs",
         "--uri https://tracker.example/runs?sig={}&expires=7",
         "--init_method tcp://{}:29500",
@@ -41,13 +46,17 @@ def test_a_well_known_secret_or_address_may_change(form):
 
 
 @pytest.mark.parametrize(
-    "option", ["--placeholder_token", "--init_method", "--text-key", "--commit", "--db_pass"]
+    "option", ["--placeholder_token", "--init_method", "--text-key", "--commit", "--first_pass"]
 )
 @pytest.mark.parametrize(("old", "new"), [("xavier", "normal"), ("0f3a9c1be27d", "77b0c2d9e1f8")])
 def test_any_other_value_counts_and_is_never_shown(option, old, new):
     saved = facts(f"{option} {old}")
     assert old not in json.dumps(saved)
     assert changes(saved, f"{option} {new}") == f"the command line differs in {option}"
+
+
+def test_a_snapshot_has_nothing_to_test_the_guess_of_a_password_against():
+    assert facts("--admin_password winter --user_pass winter")["arguments"] == []
 
 
 def test_the_arguments_of_format_5_are_still_compared():

@@ -16,11 +16,13 @@ _PER_START_KEY: Final = re.compile(
     r"(?:local|node|global|machine)_?rank|rank|master_(?:addr|address|port)|dist_url"
     r"|rdzv\w*|(?:auto_?)?resume\w*"
 )
-#: Names of secrets. Not even a digest is stored: that of a weak password could be searched for.
+#: Names of secrets. A digest of a password would let its reader test guesses, so any name for one
+#: counts. That of a token or key would not, and these words also name settings (`--eos_token`).
 _SECRET: Final = re.compile(
     r"(?:\w+\.)*(?:(?:(?:hf|hub|push_to_hub|use_auth|auth|access|api|aws_session)_)?token"
-    r"|(?:db_)?password|passwd|passphrase|(?:client_)?secret|secret_key|wandb_key"
-    r"|(?:\w+_)?api_?key|aws_access_key_id|aws_secret_access_key)"
+    r"|secret_key|wandb_key|(?:\w+_)?api_?key|aws_access_key_id|aws_secret_access_key)"
+    r"|[\w.]*pass_?(?:word|wd|phrase|code)[\w.]*|(?:[\w.]*[_.])?(?:pwd?|secret|creds?|credentials?)"
+    r"|(?:[\w.]*(?:db|sql|redis|admin|root|user|login|auth|proxy|smtp|mail|ftp|ssh)[_.]?)?pass"
 )
 #: What else the formats before 6 have left out.
 _NOT_IN_FORMAT_5: Final = re.compile(
