@@ -247,7 +247,7 @@ class Election:
                     )
         silent = now - self._upstream.heard_t > SILENT_SECONDS - PING_SECONDS
         layout = self._state.layout
-        self._state.spawn(self._folder.claim(layout.launch))
+        self._state.spawn(self._folder.claim(layout.launch, takes_over=True))
         self.coordinator = Coordinator.take_over(
             plan, self._state.node, layout, now, after_silence=silent
         )

@@ -1,6 +1,7 @@
 """Claim a job's snapshot folder for its coordinator, and prepare it for each attempt."""
 
 import asyncio
+import os
 from typing import Final
 
 from outrider.launcher.link_state import LinkState
@@ -24,22 +25,39 @@ class SnapshotFolder:
         self._root = state.options.snapshots
         self._job = state.options.plan.job
         self._claim: WriterClaim | None = None
+        self._is_own = False
 
-    async def claim(self, launch: str) -> str:
-        """Become the writer of the job's snapshot folder, or return why that cannot be."""
+    async def claim(self, launch: str, *, takes_over: bool = False) -> str:
+        """Become the writer of the job's snapshot folder, or return why that cannot be.
+
+        One submission may run several trials, so the claim also names this start and this process.
+
+        Args:
+            takes_over: from another coordinator of this job.
+        """
+        self._is_own |= takes_over
         if not self._root or (self._claim and self._claim.is_held):
             return ""
+        start = self._state.options.plan.first_attempt
+
+        def replaces(other: str) -> bool:
+            theirs = other.removeprefix(f"{launch}/").partition("/")[0]
+            is_earlier = theirs.isdecimal() and int(theirs) < start
+            return other.startswith(f"{launch}/") and (self._is_own or is_earlier)
+
         loop = asyncio.get_running_loop()
         claim = self._claim = WriterClaim(
             job_folder(self._root, self._job),
-            launch,
+            f"{launch}/{start}/{self._state.node}:{os.getpid()}",
             lambda text: loop.call_soon_threadsafe(self._state.log, f"warning: {text}"),
+            replaces,
         )
         deadline = self._state.clock.now() + WRITER_SECONDS
         if conflict := await asyncio.to_thread(claim.take):
             self._state.log(f"{conflict}. Waiting up to {WRITER_SECONDS:g} s for it to end")
         while conflict and self._state.clock.now() < deadline:
             conflict = await asyncio.to_thread(claim.take)
+        self._is_own |= not conflict
         return conflict
 
     async def release(self) -> None:

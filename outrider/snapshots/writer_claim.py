@@ -62,9 +62,17 @@ class WriterClaim:
     Args:
         job_id: takes over at once from itself, and from any id that continues it after a slash.
         warn: called in that thread when another job has tried to write the folder.
+        replaces: returns whether it takes over at once from an id, in place of that rule.
     """
 
-    def __init__(self, folder: Path, job_id: str, warn: Callable[[str], object]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        job_id: str,
+        warn: Callable[[str], object],
+        replaces: Callable[[str], bool] | None = None,
+    ) -> None:
+        self._replaces = replaces or (lambda other: other.startswith(f"{job_id}/"))
         self._folder = folder
         self._job_id = job_id
         self._warn = warn
@@ -114,8 +122,7 @@ class WriterClaim:
     def _acquire(self) -> _Writer | None:
         """Put this job into the file, or return the job that is alive there."""
         while (seen := self._read(WRITER)) is None or seen.job_id != self._job_id:
-            is_own = seen is not None and seen.job_id.startswith(f"{self._job_id}/")
-            if seen is not None and not is_own and self._is_alive(seen):
+            if seen is not None and not self._replaces(seen.job_id) and self._is_alive(seen):
                 return seen
             self._folder.mkdir(parents=True, exist_ok=True)
             with (self._folder / ".writer.lock").open("w") as lock:
@@ -138,7 +145,8 @@ class WriterClaim:
     def _renew(self) -> bool:
         """Change the file; return False if another job took it while this one was suspended."""
         if (other := self._read(WRITER)) is not None and other.job_id != self._job_id:
-            self._warn(f"another job ({other}) has taken over {self._folder}: {_ADVICE}")
+            if not self._replaces(other.job_id):
+                self._warn(f"another job ({other}) has taken over {self._folder}: {_ADVICE}")
             return False
         self._write(WRITER)
         if (other := self._read(REFUSED)) is not None:
