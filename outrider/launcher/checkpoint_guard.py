@@ -1,6 +1,7 @@
 """Keep a restart from overwriting the checkpoint of a script that does not resume from it."""
 
 from outrider.launcher.checkpoint_use import CheckpointEvidence
+from outrider.launcher.earlier_checkpoints import UNKNOWN_T
 from outrider.launcher.messages import Checkpoints
 
 
@@ -8,6 +9,14 @@ def combined(known: Checkpoints, seen: Checkpoints) -> Checkpoints:
     """Return the higher of two pieces of evidence, with the job's first step."""
     higher = seen if seen.evidence > known.evidence else known
     return Checkpoints(higher.evidence, higher.subject, known.trained_t or seen.trained_t)
+
+
+def work_since(seen: Checkpoints, *, is_requeued: bool) -> float | None:
+    """Return the `trained_t` of a rank's `CheckpointUse`."""
+    if seen.evidence == CheckpointEvidence.NONE and is_requeued:
+        return UNKNOWN_T
+    has_own_files = CheckpointEvidence.NONE < seen.evidence < CheckpointEvidence.SNAPSHOTS
+    return seen.trained_t if has_own_files else None
 
 
 def restart_refusal(seen: Checkpoints) -> str:

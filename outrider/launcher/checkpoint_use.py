@@ -27,6 +27,8 @@ _LOOKUPS_MAX: Final = 10_000
 _NO_RESULT: Final = re.compile(
     r"^/(?:proc|sys|dev(?!/shm))/|/(?:__pycache__|\.cache|\.triton|torchinductor_[^/]*)(?:/|$)"
 )
+#: Many modules have names like those of checkpoints.
+_CODE: Final = re.compile(r"\.py$|-packages/")
 #: Libraries that write files or objects without Python's `open`.
 _NATIVE_WRITERS: Final = ("safetensors", "h5py", "tensorstore", "fsspec", "boto3", "google.cloud")
 _EVENTS: Final = frozenset(
@@ -176,7 +178,10 @@ class CheckpointUse:
 
     def _is_load(self, target: object) -> bool:
         earlier = self._earlier
-        return bool(earlier and not _is_own(_caller()) and earlier.includes(_absolute(target)))
+        path = _absolute(target)
+        if not earlier or _NO_RESULT.search(path) or _CODE.search(path):
+            return False
+        return not _is_own(_caller()) and earlier.includes(path, has_stepped=self._has_stepped)
 
     def _protect(
         self, target: object, *, removes: bool = False, follows_links: bool = False

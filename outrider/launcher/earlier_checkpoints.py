@@ -19,6 +19,8 @@ CHECKPOINT_NAME: Final = re.compile(
     r"|progress|step|epoch|model|weights|\.(?:pth?|safetensors|pkl|npz)$)",
     re.IGNORECASE,
 )
+#: The time of the first step after a requeue, which no launcher knows: files of any age count.
+UNKNOWN_T: Final = -1.0
 #: Without these words, a file that has no tensors may be a record of progress, which costs no work.
 _STATE_WORDS: Final = re.compile("ckpt|checkpoint|snapshot|state|model|weights", re.IGNORECASE)
 #: The times of files lag behind the clock by up to a tick of the kernel.
@@ -36,11 +38,15 @@ class EarlierCheckpoints:
     """
 
     def __init__(self, trained_t: float) -> None:
+        self._pid = os.getpid()
+        self._is_time_known = trained_t != UNKNOWN_T
         self._trained_t = trained_t - _TICK_SECONDS
         self._began_t = time.time() - _TICK_SECONDS
 
-    def includes(self, path: str) -> bool:
+    def includes(self, path: str, *, has_stepped: bool) -> bool:
         """Return whether a file that the script reads is one of them."""
+        if not self._is_time_known and (has_stepped or os.getpid() != self._pid):
+            return False  # or each file of its data would be opened twice
         is_work = self._status(path, follows_links=True) is not None
         return is_work and bool(CHECKPOINT_NAME.match(Path(path).name) or has_tensors(Path(path)))
 
@@ -50,6 +56,8 @@ class EarlierCheckpoints:
         Args:
             may_precede_load: the script may be writing its options, as each start does.
         """
+        if may_precede_load and not self._is_time_known:
+            return ""  # each start may write its initial weights
         below = (Path(folder, name) for folder, _, names in os.walk(path) for name in names)
         for file in below if os.path.isdir(path) and not os.path.islink(path) else [Path(path)]:
             found = self._status(file)

@@ -23,6 +23,7 @@ from outrider.base.system.site_commands import scontrol
 from outrider.launcher import parent_job
 from outrider.launcher.agent_link import AgentLink, exit_line
 from outrider.launcher.awake_clock import AwakeClock
+from outrider.launcher.checkpoint_guard import work_since
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.code_changes import CodeWatch
 from outrider.launcher.coordinator import WRITING_SECONDS_MAX
@@ -404,7 +405,6 @@ class Launcher:
         timeouts = self._site_timeouts(start) if first == 0 and not start.restarts else None
         if timeouts is not None:
             self._spawn(self._check_timeouts(timeouts))
-        has_own_files = 0 < start.checkpoints.evidence < CheckpointEvidence.SNAPSHOTS
         for local_rank in range(count):
             rank = LaunchedRank(first + local_rank)
             rank.files = self._output.add(
@@ -432,7 +432,7 @@ class Launcher:
                 watch_steps=options.hooks and self._agent is not None,
                 timeouts=asdict(timeouts) if timeouts and local_rank == 0 else None,
                 evidence=self._memory.evidence_path(local_rank) if guards else "",
-                trained_t=start.checkpoints.trained_t if has_own_files else None,
+                trained_t=work_since(start.checkpoints, is_requeued=options.plan.first_attempt > 1),
                 stack=self._stacks.name,
                 report=self._memory.report_path(local_rank),
                 records=options.preload is None,

@@ -121,6 +121,31 @@ def test_restarted_script_replaces_checkpoints_only_after_it_has_read_one(
 
 
 @pytest.mark.real
+@pytest.mark.slow(quick=["look"])
+@pytest.mark.parametrize(
+    ("begins", "is_kept"),
+    [
+        pytest.param("", True, id="look"),
+        ("shutil.rmtree('out', ignore_errors=True)", True),
+        ("import xml.dom.minidom; load('.cache/model.pt')", True),
+        ("save('first_weights.pt'); load('out/model.pt')", False),
+    ],
+)
+def test_requeued_script_replaces_checkpoints_only_after_it_has_read_one(
+    start: Start, tmp_path: Path, begins: str, is_kept: bool
+) -> None:
+    for name in ("out/model.pt", ".cache/model.pt", "first_weights.pt"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_bytes(pickle.dumps("earlier"))
+        os.utime(tmp_path / name, (5, 5))
+    script = STEPS_AND_SAVES.format(start=begins, saves=IN_PLACE)
+    requeued = {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "1"}
+    status, _, errors = end(start(script, variables=requeued))
+    assert (pickle.loads((tmp_path / "out/model.pt").read_bytes()) == "earlier") == is_kept
+    assert (status, f"would replace {tmp_path}/out/model.pt" in errors) == (is_kept, is_kept)
+
+
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "saves",
