@@ -4,7 +4,7 @@
 
 Each case is a real step of 5 ms or more, so that caches are as cold as training leaves them, with a
 folder for snapshots. Timed are the begin and end of the step, and the SDK's part of the fetch; not
-the wait for a copy, which has a budget of its own. Prints medians in microseconds, and the machine.
+the wait for a copy, which has a budget of its own. Prints the machine and medians of CPU time.
 To compare two versions, run it for both in turn: PYTHONPATH selects the checkout of the other.
 """
 
@@ -62,7 +62,7 @@ def _median_us(
         seed=seed,
     )
     run.restore()
-    clock = time.perf_counter_ns
+    clock = time.thread_time_ns
     batch = torch.randn(8 if tensors else 512, 256)
     times = []
     for _ in loader:
