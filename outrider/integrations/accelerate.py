@@ -6,7 +6,7 @@ the batch that they prefetch, and the objects that save hooks use.
 
 import contextlib
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 
@@ -17,13 +17,17 @@ from outrider.integrations.hooks import LoopSteps, call_after, call_before
 from outrider.sdk.run import Run
 from outrider.sdk.state import loader_hooks, loader_positions
 from outrider.sdk.state.counted_loader import counted
+from outrider.sdk.state.counted_passes import CountedPasses
+from outrider.sdk.state.epoch_counters import EpochCounters
 from outrider.sdk.state.frozen import freeze_plain, thaw
+from outrider.sdk.state.loop_state import LoopState, StepCount
 from outrider.sdk.state.passes import OrderOnly
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
 from outrider.sdk.state.randomness import LoaderState, RandomGenerators
 from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import own_generators
 from outrider.sdk.state.stamp import tensors_in
+from outrider.sdk.state.training_state import detached
 
 
 def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options: Any) -> Run:
@@ -70,6 +74,9 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
     if loader_hooks.can_observe(inner) and run.place.root and not run.not_saved:
         prefetch = _Prefetch(inner, run.loop.generators)
         run.loop.observe(prefetch)
+        call_before(data, _fetch_method(data), prefetch.fetches_next)
+        if not options.get("skips_batches"):
+            run.loop.follow(_Epochs(data, loader, prefetch, run.loop))
     others = _OtherLoaders(accelerator._dataloaders, data)
     if has_position:
         run.loop.generators.loader_generators += others.states()
@@ -106,6 +113,11 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
     for optimizer in accelerator._optimizers[-1:]:
         call_after(optimizer, "step", after_step)
     return run
+
+
+def _fetch_method(loader: Any) -> str:
+    """Return what a prepared loader calls as it fetches ahead; rank 0 may fetch for all ranks."""
+    return "_fetch_batches" if hasattr(loader, "_fetch_batches") else "_update_state_dict"
 
 
 def _objects_of_hooks(hooks: Iterable[Any], accelerator: Any) -> dict[str, Any]:
@@ -166,10 +178,8 @@ class _Loader:
         #: The epoch whose last batch was fetched; Accelerate counts on when the script's loop ends.
         self._epoch: int = loader.iteration
         call_after(loader, "_update_state_dict", self._note_epoch)
-        if self._is_counted:  # where rank 0 reads for all, one fetch takes a batch for each rank
-            is_dispatched = hasattr(loader, "_fetch_batches")
-            method = "_fetch_batches" if is_dispatched else "_update_state_dict"
-            call_before(loader, method, self._note_position)
+        if self._is_counted:
+            call_before(loader, _fetch_method(loader), self._note_position)
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -207,6 +217,66 @@ class _Loader:
             self._position = self._inner.state_dict()
 
 
+class _Epochs(CountedPasses):
+    """Leaves out the finished epochs for a loop that begins with an earlier one than was saved."""
+
+    counters: EpochCounters
+
+    def __init__(self, loader: Any, state: _Loader, prefetch: _Prefetch, loop: LoopState) -> None:
+        super().__init__(loader, loop.undo_empty_epochs)
+        self.counters = EpochCounters(includes_first=True)
+        self._state = state
+        self._prefetch = prefetch
+        self._loop = loop
+        self._has_looked = False
+
+    def resume(self, position: Any, batches: int) -> None:
+        """Note the position that was loaded."""
+        self._saved = detached(position)
+        self._loader.iteration = _EpochCount(position["epoch"])
+        self._loader.iteration.passes = self
+
+    def step_ended(self) -> None:
+        """Note that the current pass is trained on."""
+        super().step_ended()
+        self._saved = None
+
+    def is_saved_pass_over(self) -> bool:
+        """Return False: after its last batch, the position is that of the next pass."""
+        return False
+
+    def _begin(self, make: Callable[[], Iterator[Any]]) -> bool:
+        self.counters.read()
+        if (saved := self._saved) is not None:
+            epoch = self._loader.iteration = saved["epoch"]
+            if self._has_looked:  # the last pass was left without a step
+                self._state.load_state_dict(detached(saved))
+                self._after_skips()
+                self._prefetch.repeat_next()
+            counted = self.counters.current(epoch) if self.divided is None else None
+            self._has_looked = counted is None or not 0 < epoch - counted != self._was_behind
+            if counted is not None and not self._has_looked:
+                self._was_behind = epoch - counted
+                if self._was_behind == 1 and "position" not in saved:
+                    self._after_skips()  # the code at the end of the saved epoch runs next
+                return False
+            if self._was_behind and "position" in saved:
+                self._after_skips()
+            elif self._was_behind:
+                self._loop.repeat_gap(lambda: None)
+        self.passes = self._loader.iteration
+        self._is_counted = False
+        return True
+
+
+class _EpochCount(StepCount):
+    """The restored epoch. A loop over `range(epochs - loader.iteration)` repeats none."""
+
+    def __rsub__(self, other: int) -> int:
+        self.passes.divided = 0
+        return other - int(self)
+
+
 class _Prefetch(OrderOnly):
     """Keeps the random numbers of the batch that Accelerate has fetched ahead of the step.
 
@@ -216,6 +286,7 @@ class _Prefetch(OrderOnly):
 
     def __init__(self, loader: Any, generators: RandomGenerators) -> None:
         super().__init__(loader, generators)
+        self.fetches_ahead = True
         #: The generators that the last fetch has drawn from, as they were before it.
         self._drawn = b""
         self._repeated = b""
@@ -227,6 +298,10 @@ class _Prefetch(OrderOnly):
     def load(self, frozen: bytes) -> None:
         """Set what `frozen` has returned."""
         self._drawn = frozen
+
+    def fetches_next(self) -> None:
+        """Note that the batch after that of the next step is fetched now."""
+        self.note_workers(self.loader._iterator)
 
     def repeat_next(self) -> None:
         """Let the next fetch draw as the saved one did, if the saved pass continues."""

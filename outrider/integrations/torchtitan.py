@@ -40,6 +40,7 @@ def attach(trainer: Any, **options: Any) -> None:
     objects["extra"] = {**average, **(options.pop("extra", None) or {})}
     run = outrider.attach(**objects, **with_seed(options, config.debug.seed or 0))
     run.loop.framework = True
+    run.unsaved.covered.append(engine)
     train_step = trainer.train_step
 
     def load_newest() -> Any:

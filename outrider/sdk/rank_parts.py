@@ -82,7 +82,7 @@ class TrainingParts:
         self.loop = LoopState(
             state, self.random, kept, speaks=identity.slot == 0, count=self.budget.count
         )
-        self.unsaved = UnsavedState(state, self.random, self.loop.first_values)
+        self.unsaved = UnsavedState(state, self.random, self.loop.unattached)
         self.losses = LossCheck()
         self.device_steps = DeviceSteps(device, state)
         self.progress = RankProgress()

@@ -11,7 +11,6 @@ from outrider.sdk.restore.collectives import first_reason
 from outrider.sdk.state import run_identity
 from outrider.sdk.state.counted_loader import CountedLoader
 from outrider.sdk.state.script_objects import attributes_of
-from outrider.sdk.state.stamp import StateStamp, TensorGroup
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.folder_access import FolderAccess, try_folder
@@ -23,8 +22,6 @@ from outrider.snapshots.shard import lay_out
 NOTHING_ATTACHED: Final = "nothing was attached"
 #: Storage that takes longer to answer is no reason to refuse a job: its snapshots report that.
 _STORAGE_SECONDS: Final = 5.0
-#: A state that changes in each of so many first gaps between steps does so by the loop's design.
-_GAPS: Final = 2
 _WHAT_IS_SAVED: Final = "Attach only what 'Which jobs are saved' in docs/sdk.md lists"
 _NEW_NAME: Final = "For a new run, set OUTRIDER_JOB to another name"
 
@@ -52,8 +49,7 @@ class Refusals:
         self._newest_step: int | None = None
         self._is_active = self._has_begun = self._has_ended = False
         self._may_lack_scheduler = True
-        self._stamp: StateStamp | None = None
-        self._gaps_left = 0 if self._state.has_masters else _GAPS
+        self._unsaved = parts.training.unsaved
 
     def before_restore(self) -> None:
         """Refuse another user's folder. Collective."""
@@ -69,20 +65,17 @@ class Refusals:
         if is_saved and not self.has_own_checkpoints:  # else its first step shows where it begins
             self._on_all_ranks(self._why_unusable())
 
-    def step_begins(self) -> None:
+    def step_begins(self, steps_done: int) -> None:
         """Check the job before its first step, and what it has done since its last one."""
         if not self._has_begun:
             self._before_first_step()
             self._has_begun = True
-        if not self._is_active:
-            return
-        if self._stamp is not None:
-            self._check_gap(self._stamp)
-        why = self._parts.training.unsaved.refusal
-        if why and (self._loop.framework or self._state.has_masters):
-            warn_once(why, why)  # it may be a framework's own view of what is attached
-        else:
-            _refuse_outside_check(why)
+        training = self._parts.training
+        if self._is_active and not training.device.is_capturing():
+            self._unsaved.check_gap(is_training=training.progress.training)
+            if self._identity.slot == 0:
+                self._unsaved.check_objects(steps_done)
+            _refuse_outside_check(self._unsaved.refusal)
 
     def step_ends(self) -> None:
         """Check, before the first step counts, that it has taken its batch from `data`."""
@@ -106,8 +99,8 @@ class Refusals:
         if why or (why := "" if self._has_ended else _why_not_savable(self._state)):
             _refuse_outside_check(f"this job cannot be saved: {why}. {_WHAT_IS_SAVED}")
         self._has_ended = True
-        if self._gaps_left and is_savable and not self._parts.training.device.is_capturing():
-            self._stamp = StateStamp(self._groups())
+        if is_savable and not self._parts.training.device.is_capturing():
+            self._unsaved.step_ended()
 
     def _before_first_step(self) -> None:
         identity = self._identity
@@ -137,6 +130,8 @@ class Refusals:
 
     def _why_not_resumable(self) -> str:
         state = self._state
+        if state.left_out:
+            return f"this job cannot be saved: {state.left_out[0]}. {_WHAT_IS_SAVED}"
         if self._may_lack_scheduler and _has_unattached_scheduler(state):
             return (
                 "the optimizer has a scheduler that is not attached, and would start over after a "
@@ -162,27 +157,6 @@ class Refusals:
                     "`skips_batches=False` to have the finished batches skipped"
                 )
         return ""
-
-    def _check_gap(self, stamp: StateStamp) -> None:
-        self._stamp = None
-        training = self._parts.training
-        if not training.progress.training or training.device.is_capturing():
-            return  # an evaluation may swap in other weights
-        groups = self._groups()
-        why = stamp.why_written(groups)
-        why = why or ("" if training.runs_behind else stamp.why_other_values(groups))
-        self._gaps_left = self._gaps_left - 1 if why else 0
-        if why and not self._gaps_left:
-            _refuse_outside_check(
-                "parameters, optimizer state or tensors in `extra` change between steps, and a "
-                "resume would lose that change: move it into `run.step()`, or with Accelerate "
-                "before the scheduler's step"
-            )
-
-    def _groups(self) -> list[TensorGroup]:
-        """Return the saved tensors, with those of `extra` in a role whose changes are compared."""
-        groups = self._state.tensor_groups()
-        return [TensorGroup("trained", x.tensors) if x.role == "extra" else x for x in groups]
 
     def _why_foreign(self) -> str:
         why = self._tried().foreign
@@ -245,8 +219,6 @@ def _has_unattached_scheduler(state: TrainingState) -> bool:
 
 def _why_not_savable(state: TrainingState) -> str:
     """Return which value of a scheduler or in `extra` cannot be saved; empty: all can."""
-    if state.left_out:
-        return state.left_out[0]
     try:
         objects = state.large_objects(state.small.capture())
         lay_out({f"{kind}/{name}": value for (kind, name), value in objects.items()})

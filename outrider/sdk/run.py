@@ -446,7 +446,7 @@ class Run:
 
     def _begin_step(self) -> None:
         raise_thread_failure()
-        self._refusing(self.refusals.step_begins)
+        self._refusing(lambda: self.refusals.step_begins(self._steps.steps_begun))
         self._steps.begin()
 
     def _end_step(self) -> None:

@@ -131,8 +131,6 @@ class StepLoop:
                 self._folder.resumer.begin_training()
             if self.steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
                 self._check_for_changes()
-            if self.steps_begun.bit_count() <= 1:
-                self._check_for_unsaved_state()
             self._loop.step_begins()
             if self._publishes:
                 self.publish_state("periodic")
@@ -263,11 +261,6 @@ class StepLoop:
         why = stamp.why_replaced(groups) or stamp.why_written(groups)
         if why or (not self._runs_behind and stamp.why_other_values(groups)):
             self._copier.changes_between_steps = True
-
-    def _check_for_unsaved_state(self) -> None:
-        is_saved = self._folder is not None and not self._copier.not_saved
-        if is_saved and self._identity.slot == 0 and not self._device.is_capturing():
-            self._parts.training.unsaved.check(self.steps_begun)
 
     def _check_for_new_state(self) -> None:
         """Stop saving if the first step has given a module state that no copy would have."""

@@ -58,6 +58,9 @@ class Patch(enum.Enum):
     LOADER_STEPS = PatchTarget(*_LOADER, "the steps of a script without `attach`")
     LOADER_ITER = PatchTarget(_LOADER[0], "DataLoader.__iter__", _PASSES)
     LOADER_COUNT = PatchTarget(_LOADER[0], "DataLoader.__iter__", "skipping finished batches")
+    LOADER_WORKERS = PatchTarget(
+        _LOADER[0], "_BaseDataLoaderIter.__init__", "the random numbers of a loader's workers"
+    )
     LOADER_CHECK = PatchTarget(*_LOADER, _CHECK)
     BACKWARD_CHECK = PatchTarget("torch.autograd", "backward", _CHECK)
     SAVE_CHECK = PatchTarget("torch.serialization", "_open_zipfile_writer", _CHECK)

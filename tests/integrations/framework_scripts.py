@@ -178,6 +178,65 @@ def train_validating(network, folder, attached, variant):
             scheduler.step()
 
 
+def add_noise(rows):
+    return torch.stack(rows) + torch.rand(1)
+
+
+def train_in_a_range(network, folder, attached, variant):
+    """Validate and step a scheduler after each epoch, in a loop that begins at 0."""
+    settings = DataLoaderConfiguration(use_stateful_dataloader="stateful" in variant)
+    accelerator = Accelerator(dataloader_config=settings)
+    optimizer = torch.optim.Adam(network.parameters())
+    workers = {"num_workers": 2, "multiprocessing_context": "fork"} if "workers" in variant else {}
+    model, optimizer, scheduler, loader, validation = accelerator.prepare(
+        network,
+        optimizer,
+        torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5),
+        torch.utils.data.DataLoader(network.data, 2, True, collate_fn=add_noise, **workers),
+        torch.utils.data.DataLoader(network.data, 4),
+    )
+    steps = with_accelerate.attach(accelerator, data=loader).next_step if attached else 0
+    if "looks" in variant:
+        next(iter(loader))
+    for _ in range(3 - loader.iteration if "rest" in variant else 3):
+        for batch in loader:
+            accelerator.backward(model(batch)["loss"])
+            optimizer.step()
+            optimizer.zero_grad()
+            steps += 1
+        model.eval()
+        for batch in validation:
+            model(batch)
+        model.train()
+        scheduler.step()
+
+
+class Referenced(transformers.Trainer):
+    """Has a reference model that follows the trained one, as TRL's trainers have."""
+
+    def training_step(self, model, *arguments, **named):
+        pairs = list(zip(self.ref_model.parameters(), model.parameters(), strict=True))
+        with torch.no_grad():
+            for reference, parameter in pairs:
+                if self.state.global_step % 2:
+                    reference.lerp_(parameter, 0.5)
+        loss = super().training_step(model, *arguments, **named)
+        for reference, parameter in pairs:
+            parameter.grad += (parameter - reference).detach()
+        return loss
+
+
+def train_with_reference(network, folder, attached, is_declared):
+    arguments = transformers.TrainingArguments(
+        str(folder), per_device_train_batch_size=2, save_strategy="no", disable_tqdm=True
+    )
+    arguments.sync_ref_model = is_declared
+    rows = [{"labels": labels} for labels in network.data]
+    trainer = Referenced(network, arguments, train_dataset=rows)
+    trainer.ref_model = Network(None, None).requires_grad_(False)
+    trainer.train(resume_from_checkpoint=with_transformers.attach(trainer) if attached else None)
+
+
 def run_job(folder, train, sampler, *, attached=True, fault=None):
     def training(fault):
         return lambda record: train(Network(record, fault), folder, attached, sampler)

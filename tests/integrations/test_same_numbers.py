@@ -95,6 +95,44 @@ def test_a_scheduler_of_epochs_is_saved_when_a_restart_begins_with_an_epochs_las
     assert steps == undisturbed(scripts.train_validating, "each epoch"), lines
 
 
+@pytest.mark.slow(quick=["plain-in a step-6", "plain-between epochs-4"])
+@pytest.mark.parametrize(
+    "fault", [*FAULTS, ("between epochs", 4)], ids=lambda fault: f"{fault[0]}-{fault[1]}"
+)
+@pytest.mark.parametrize("variant", ["plain", "stateful", "workers"])
+def test_accelerate_trains_no_epoch_again_in_a_loop_that_begins_at_0(
+    scripts, undisturbed, tmp_path, variant, fault
+):
+    steps, lines = scripts.run_job(tmp_path, scripts.train_in_a_range, variant, fault=fault)
+    assert len(steps) == 12 and steps == undisturbed(scripts.train_in_a_range, variant), lines
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("variant", "step"), [("rest", 4), ("rest", 10), ("looks", 6)])
+def test_accelerate_leaves_out_no_batch_after_a_look_or_in_a_loop_over_the_rest(
+    scripts, undisturbed, tmp_path, variant, step
+):
+    train = scripts.train_in_a_range
+    steps, lines = scripts.run_job(tmp_path, train, variant, fault=("in a step", step))
+    assert steps == undisturbed(train, variant), lines
+
+
+@pytest.mark.slow
+def test_a_reference_model_that_the_arguments_declare_is_saved(scripts, undisturbed, tmp_path):
+    train = scripts.train_with_reference
+    steps, lines = scripts.run_job(tmp_path, train, True, fault=("in a step", 6))
+    assert len(steps) == 12 and steps == undisturbed(train, True), lines
+
+
+@pytest.mark.slow
+def test_a_trainer_with_another_model_that_changes_is_refused(scripts, tmp_path):
+    def train(record):
+        scripts.train_with_reference(scripts.Network(record, None), tmp_path, True, False)
+
+    status, steps, lines = attempt(tmp_path, train)
+    assert (status, len(steps)) == (1, 2) and "ref_model` changes during training" in lines[-1]
+
+
 @pytest.mark.slow
 def test_lightnings_swa_is_refused_before_the_first_step(scripts, tmp_path):
     from lightning.pytorch.callbacks import StochasticWeightAveraging

@@ -19,7 +19,7 @@ NEED_TORCH = [
     "test_export.py",
     "test_memory_for_copies.py",
     "test_world_size_change.py",
-    "test_inner_state.py",
+    "test_quiet_resumes.py",
     "test_ordinary_loops.py",
     "test_parameter_changes.py",
     "test_randomness.py",

@@ -117,7 +117,9 @@ def case(name, data, is_exact, step=5, **options):
 KEPT = {"persistent_workers": True}
 CASES = [
     case("nothing", Samples(), True, num_workers=2, shuffle=True, **KEPT),
-    case("torch", Samples(from_torch), False, num_workers=2),
+    case("torch", Samples(from_torch), True, num_workers=2),
+    case("torch, kept", Samples(from_torch), True, num_workers=2, shuffle=True, **KEPT),
+    case("own generator", Samples(own_numpy), False, **KEPT),
     case("seeded", Samples(seeds_all), True, num_workers=2),
     case("made", Samples(makes_generator), True, 7, **KEPT),
     case("boundary", Samples(from_torch), True, 8),
@@ -155,8 +157,10 @@ def test_random_numbers_of_the_data(tmp_path, use, data, options, step, is_exact
     expected, _ = run_job(tmp_path / "plain", loops.by_run, loader, attached=False)
     losses, (line,) = run_job(tmp_path / "killed", loops.by_run, loader, fault=("in a step", step))
     assert (losses == expected) == is_exact
-    missing = "the loader's workers" if options["num_workers"] else "the state of the stream"
-    assert missing in line.partition("Not restored")[2]
+    missing = line.partition("Not restored")[2]
+    is_stream = isinstance(data, torch.utils.data.IterableDataset)
+    assert ("the loader's workers" in missing) == (is_stream and options["num_workers"] > 0)
+    assert options["num_workers"] or "the state of the stream" in missing
 
 
 def collate(rows):

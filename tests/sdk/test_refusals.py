@@ -4,11 +4,13 @@ import copy
 import errno
 import itertools
 import os
+import random
 import stat
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from sdk_fakes import until
@@ -149,6 +151,27 @@ def test_an_average_that_a_resume_would_lose_is_refused(tmp_path, is_attached, c
     assert steps <= 3 and cause in message
 
 
+def test_a_restart_is_refused_if_it_would_lose_a_model_that_changes_rarely(tmp_path):
+    def training(epochs, *, is_attached=False):
+        def prepare(s):
+            s.target = copy.deepcopy(s.model)
+            s.options["extra"] = s.target if is_attached else None
+
+        def between(s):
+            if s.run.next_step == 7:
+                s.target.load_state_dict(s.model.state_dict())
+
+        return script(prepare, between=between, epochs=epochs)
+
+    status, steps, lines = attempt(tmp_path, training(3))
+    assert (status, len(steps)) == (0, 12) and "a restart is refused" in lines[-1]
+    for number in (2, 3):
+        steps, message = refusal(attempt(tmp_path, training(4), number))
+        assert steps == 0 and "`s.target`" in message
+    status, steps, _ = attempt(tmp_path, training(4, is_attached=True), 4)
+    assert (status, len(steps)) == (0, 4)
+
+
 def test_a_loop_that_skips_without_saying_so_trains_no_wrong_batch(tmp_path):
     def batches(s):
         return itertools.islice(s.loader, s.run.next_step % 4, None)
@@ -179,6 +202,25 @@ def test_a_shuffled_stream_loses_no_row_of_its_buffer(tmp_path, kind):
     expected, _ = killed_at(tmp_path / "whole", [], prepare=prepare)
     assert len(expected) == 8
     assert killed_at(tmp_path / "killed", [1, 3, 6], prepare=prepare)[0] == expected
+
+
+def add_noise(rows):
+    return torch.stack(rows) + torch.rand(1) + random.uniform(0, 1) + np.random.rand()
+
+
+@pytest.mark.slow(quick=["DataLoader-False"])
+@pytest.mark.parametrize("persists", [False, True])
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+def test_the_workers_of_a_loader_go_on_with_their_random_numbers(tmp_path, kind, persists):
+    def prepare(s):
+        workers = {"num_workers": 3, "multiprocessing_context": "fork"}
+        s.loader = kind(
+            s.loader.dataset, 2, True, collate_fn=add_noise, persistent_workers=persists, **workers
+        )
+
+    expected, _ = killed_at(tmp_path / "whole", [], prepare=prepare, epochs=3)
+    assert len(expected) == 12
+    assert killed_at(tmp_path / "killed", [1, 4, 6, 7], prepare=prepare, epochs=3)[0] == expected
 
 
 def test_a_resume_loads_no_sample_that_it_skips():

@@ -136,14 +136,36 @@ def reseeded(generator, model):
         (copy.deepcopy, lambda teacher, _: teacher(torch.ones(2))),
         (lambda model: model.state_dict(), lambda *_: None),
         (torch.nn.Sequential, lambda *_: None),
+        (lambda model: torch.optim.SGD(model.parameters()), lambda *_: None),
         (lambda _: torch.zeros(()), lambda total, _: total.add_(1)),
         (lambda _: torch.Generator(), reseeded),
         (lambda _: random.Random(), reseeded),
     ],
-    ids=["frozen teacher", "aliases", "wrapper", "sum of losses", "seeded torch", "seeded python"],
+    ids=[
+        "frozen teacher",
+        "aliases",
+        "wrapper",
+        "view of an optimizer",
+        "sum of losses",
+        "seeded torch",
+        "seeded python",
+    ],
 )
 def test_what_a_restart_does_not_lose_is_not_named(tmp_path, make, use):
     assert attempt(tmp_path, training(make, use))[::2] == (0, [])
+
+
+@pytest.mark.parametrize("grows", [False, True])
+def test_a_buffer_that_is_not_persistent_is_named_unless_it_grows_like_a_cache(tmp_path, grows):
+    def make(model):
+        for name in ("balance", "table"):
+            model.register_buffer(name, torch.zeros(2), persistent=False)
+
+    def use(_, model):
+        model.balance = torch.ones(len(model.balance) + 1) if grows else model.balance + 1
+
+    status, _, lines = attempt(tmp_path, training(make, use))
+    assert (status, [line.split("`")[1] for line in lines]) == (0, ["model.balance"] * (not grows))
 
 
 def test_the_search_keeps_no_local_variable_alive(tmp_path):
@@ -163,7 +185,7 @@ def test_the_search_keeps_no_local_variable_alive(tmp_path):
 
 
 def test_an_object_that_is_attached_later_is_accepted_and_named(tmp_path):
-    attempt(tmp_path, training(*CHANGING["Average"], steps=3))
+    attempt(tmp_path, training(*CHANGING["Average"], steps=2))
     status, steps, lines = attempt(tmp_path, training(*CHANGING["Average"], attached=True), 2)
-    assert (status, len(steps)) == (0, 3)
+    assert (status, len(steps)) == (0, 4)
     assert any("`extra` (value), which was not saved" in line for line in lines), lines

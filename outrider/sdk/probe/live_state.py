@@ -26,7 +26,6 @@ from outrider.sdk.probe.value_text import (
     record_together,
 )
 from outrider.sdk.state.generator_state import is_generator
-from outrider.sdk.state.inner_state import TORCH_OPTIMIZER_ATTRIBUTES
 from outrider.sdk.state.script_objects import (
     INSTALLED,
     NOT_FOLLOWED,
@@ -51,7 +50,10 @@ _CONTAINERS: Final = (dict, list, tuple, collections.deque)
 _DEFINITIONS: Final = (types.FunctionType, type)
 _MODULE_ATTRIBUTES: Final = frozenset(vars(torch.nn.Module())) - {"training"}
 #: A scheduler that is rebuilt from `last_epoch` counts its calls from 0, without any effect.
-_BOOKKEEPING: Final = TORCH_OPTIMIZER_ATTRIBUTES | {"_last_lr"}
+_BOOKKEEPING: Final = frozenset(
+    {"state", "param_groups", "defaults", "found_inf", "grad_scale"}
+    | {"_step_count", "_opt_called", "_last_lr"}
+)
 _TORCH_CLASSES: Final = {
     torch.optim.lr_scheduler.LRScheduler: ValueKind.SCHEDULER,
     torch.amp.GradScaler: ValueKind.SCALER,

@@ -54,7 +54,8 @@ def _not_restored(state: TrainingState, loop: LoopState, resume: RestoredLoop) -
         yield f"`extra` ({', '.join(map(str, state.not_in_snapshot))}), which was not saved"
     positions = loader_positions.positions_in(resume.position)
     workers: int = getattr(state.data, "num_workers", 0)
-    if any(workers or "_snapshot" in position for position in positions):
+    are_kept = any("workers" in order for order in loop.orders)
+    if not are_kept and any(workers or "_snapshot" in position for position in positions):
         yield "the random generators of the loader's workers"
     if any(map(is_replayed, positions)):
         yield "the state of the stream, which is read again up to its position"

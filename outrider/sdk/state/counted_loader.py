@@ -7,7 +7,6 @@ one's keys, so one observer serves both (`outrider.sdk.state.passes`).
 
 import itertools
 import sys
-from collections.abc import Iterator
 from typing import Any, Final
 
 from outrider.sdk import torch_patches
@@ -108,34 +107,28 @@ class CountedLoader:
         loader = self.counts_for
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
         own = getattr(loader, name)
-        sampler = _Rest(getattr(self, name), skipped) if skipped else getattr(self, name)
+        sampler = getattr(self, name)
+        first = () if skipped else sampler  # the workers get no indices yet
         is_kept = loader.persistent_workers and loader.num_workers
-        if is_kept and loader._iterator is not None:
-            loader._iterator._index_sampler = sampler
-            loader._iterator._reset(loader)
-            return loader._iterator
-        vars(loader)[name] = sampler  # the loader forbids `setattr`
-        try:
-            iterator = loader._get_iterator()
-        finally:
-            vars(loader)[name] = own
+        if is_kept and (iterator := loader._iterator) is not None:
+            iterator._index_sampler = first
+            iterator._reset(loader)
+        else:
+            vars(loader)[name] = first  # the loader forbids `setattr`
+            try:
+                iterator = loader._get_iterator()
+            finally:
+                vars(loader)[name] = own
         if is_kept or hasattr(loader, "state_dict"):
             loader._iterator = iterator
+        if skipped:
+            iterator._index_sampler = sampler
+            iterator._sampler_iter = itertools.islice(sampler, skipped, None)
+            for _ in range(skipped % loader.num_workers):  # each batch goes to the same worker
+                next(iterator._worker_queue_idx_cycle)
+            for _ in range(loader.prefetch_factor * loader.num_workers):
+                iterator._try_put_index()
         return iterator
-
-
-class _Rest:
-    """A sampler without its first items."""
-
-    def __init__(self, sampler: Any, skipped: int) -> None:
-        self._sampler = sampler
-        self._skipped = skipped
-
-    def __len__(self) -> int:
-        return len(self._sampler)
-
-    def __iter__(self) -> Iterator[Any]:
-        yield from itertools.islice(self._sampler, self._skipped, None)
 
 
 class _CountedIterator:

@@ -58,7 +58,7 @@ class StepEndState(TypedDict, total=False):
         enumerated: the items that `Run.enumerate` has yielded in the current pass.
         at_start: digests of generators and small objects before a start that restored nothing.
         counters: see `EpochCounters.offsets`.
-        first_values: see `UnsavedState`.
+        unattached: see `UnsavedState`.
         clears_moments: it was seen to empty an optimizer's state between two steps.
     """
 
@@ -79,7 +79,7 @@ class StepEndState(TypedDict, total=False):
     enumerated: int
     at_start: list[bytes]
     counters: dict[str, int]
-    first_values: dict[str, bytes]
+    unattached: dict[str, str]
     clears_moments: bool
 
 
@@ -137,7 +137,7 @@ class LoopState:
         repeats_gap: the framework runs again what followed the saved step.
         counted_epoch: what `Run.epochs` has yielded last.
         orders: of the passes of a plain loader, or of a framework's that is not observed.
-        first_values: saved with each step for `UnsavedState`.
+        unattached: saved with each step for `UnsavedState`.
         own: what the script has set, if its own checkpoint has the restored step.
         own_steps: in the script's own checkpoint, unless a later step was restored.
     """
@@ -160,7 +160,7 @@ class LoopState:
         self.repeats_gap = False
         self.counted_epoch: int | None = None
         self.orders: list[Order] = []
-        self.first_values: dict[str, bytes] = {}
+        self.unattached: dict[str, str] = {}
         self.passes: Passes | None = None
         self._observers: list[OrderOnly] = []
         if states is not None and loader_hooks.can_observe(state.data):
@@ -168,7 +168,7 @@ class LoopState:
             self._observers.append(self.passes)
         self._counted: CountedPasses | None = None
         if states is not None and not self.passes and CountedPasses.can_observe(state.data):
-            self._counted = CountedPasses(state.data, self._undo_empty_epochs)
+            self._counted = CountedPasses(state.data, self.undo_empty_epochs)
         #: Sees every batch of the script's loop, unlike the observer that `before_restore` may add.
         self._batches = self.passes or self._counted
         if self._batches is not None:
@@ -233,6 +233,10 @@ class LoopState:
             observer.order = self.orders[len(self._observers)]
         self._observers.append(observer)
 
+    def follow(self, passes: CountedPasses) -> None:
+        """Count a script's passes over a framework's loader. Call it before a restore."""
+        self._counted = passes
+
     def keep_observers(self, loaders: Iterable[Any]) -> None:
         """Forget all of a framework's loaders but these: it may make new ones for each epoch."""
         kept = set(map(id, loaders))
@@ -275,8 +279,8 @@ class LoopState:
             end["enumerated"] = self._enumerated
         if self._at_start:
             end["at_start"] = self._at_start
-        if self.first_values:
-            end["first_values"] = self.first_values
+        if self.unattached:
+            end["unattached"] = self.unattached
         if self._clears_moments:
             end["clears_moments"] = True
         elif self._at_start:
@@ -403,8 +407,10 @@ class LoopState:
         self._scheduler_step = self._state.scheduler_step()
         self.counted_epoch = end.get("counted_epoch")
         self._clears_moments = end.get("clears_moments", False)
-        self.first_values.update(end.get("first_values", {}))
+        self.unattached.update(end.get("unattached", {}))
         self.orders = end.get("orders", [])
+        for order in self.orders if resume.is_resharded else ():
+            order.pop("workers", None)  # all ranks would get the noise of one
         for observer, order in zip(self._observers, self.orders, strict=False):
             observer.order = order
         self.at_saved_step()
@@ -441,7 +447,7 @@ class LoopState:
         if self.framework and self._batches is not None:
             self._batches.counters = None
         if not (self._batches or self.framework) and IteratorPasses.can_observe(self._state.data):
-            self._counted = IteratorPasses(self._state.data, self._undo_empty_epochs)
+            self._counted = IteratorPasses(self._state.data, self.undo_empty_epochs)
             self._counted.counters = EpochCounters()
         if self._state.data is None and not (self.framework or self._generators.reseeds):
             hook = functools.partial(self._guarded, self._plain_pass_begins)
@@ -484,7 +490,8 @@ class LoopState:
             step.passes = passes
         return step
 
-    def _undo_empty_epochs(self) -> None:
+    def undo_empty_epochs(self) -> None:
+        """Set back what the code around passes without batches has changed since the restore."""
         if self._resume is not None:
             info(_EMPTY_EPOCHS, always=self._should_log)
             small = self._resume.end.get("small", {})

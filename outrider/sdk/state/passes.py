@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from outrider.sdk.log import warn_once
-from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions
+from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions, worker_generators
 from outrider.sdk.state.epoch_counters import EpochCounters
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
@@ -56,6 +56,7 @@ class OrderOnly:
         source: what the script iterates: `loader`, or the one that it counts for.
         order: of the current pass; after a restore, of the saved one.
         loop: None until the run is attached.
+        fetches_ahead: the framework does, so its integration calls `note_workers`.
     """
 
     def __init__(self, loader: Any, generators: RandomGenerators) -> None:
@@ -63,7 +64,9 @@ class OrderOnly:
         self.source = loader_hooks.scripts_loader(loader)
         self.order: Order = {}
         self.loop: Loop | None = None
+        self.fetches_ahead = False
         self.generators = generators
+        worker_generators.install()
         generators.loader_generators += map(TorchState, own_generators(self.source))
         loader_hooks.observers[self.source] = self
         #: An iterator that was made before, and has drawn nothing yet if its sampler is lazy.
@@ -84,15 +87,24 @@ class OrderOnly:
             self._unstarted = False
             self.order["first"] = self.generators.capture()
         if "loader" not in self.order or iterator._num_yielded or self.loader.num_workers:
-            return plain(iterator)
+            batch = plain(iterator)
+            if not self.fetches_ahead:
+                self.note_workers(iterator)
+            return batch
         before = self.generators.capture()
         batch = plain(iterator)
         after = self.generators.capture()
         self.order["batch"] = {kind: was for kind, was in before.items() if after[kind] != was}
         return batch
 
+    def note_workers(self, iterator: Any) -> None:
+        """Keep the generators of the workers as they are after the batches fetched so far."""
+        if states := getattr(iterator, "worker_states", None):
+            self.order = {**self.order, "workers": states}  # earlier positions keep theirs
+
     def _record(self, plain: Callable[[], Any]) -> Any:
-        self.order = {}
+        goes_on = self.loader.persistent_workers and "workers" in self.order
+        self.order = {"workers": self.order["workers"]} if goes_on else {}
         self._unstarted = self.loader._initial_iter_for_state_dict
         with drawing(self.loader, self.order, self.generators, repeats=False):
             iterator = plain()
@@ -405,6 +417,7 @@ class Passes(OrderOnly):
 
         loader = self.loader
         self._returned = True
+        self.order = saved.order
         self.ahead.dropped()
         had_begun = saved.position.get("_num_yielded") != 0
         iterator = self._repeat(make, saved.position, had_begun=had_begun)

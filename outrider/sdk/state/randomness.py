@@ -22,7 +22,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, NotRequired, Protocol, TypedDict
 
 from outrider.sdk.state.frozen import byte_tensor, freeze, tensor_bytes, thaw
-from outrider.sdk.state.rng_state import TorchState, numpy_state, python_state
+from outrider.sdk.state.rng_state import host_states, set_host_states
 from outrider.snapshots.manifest import RandomSource
 
 SeedSource = Literal["slot", "rank", "saved", "recorded"]
@@ -134,7 +134,6 @@ class RandomGenerators:
         self._torch = torch
         self._cpu = torch.default_generator
         self._device = _DeviceGenerator(torch, device)
-        self._cpu_state = TorchState(self._cpu)
         self._seed_numpy: Any = None
         if source == "rank":
             self.seeds = self._own_seeds()
@@ -204,9 +203,7 @@ class RandomGenerators:
 
     def capture(self) -> RandomState:
         """Return the state of every generator as bytes. No device is waited for."""
-        state = {"torch": self._cpu_state.frozen(), "python": python_state()}
-        if "numpy.random" in sys.modules:
-            state["numpy"] = numpy_state(sys.modules["numpy"])
+        state = host_states()
         if self._device.is_in_use():
             state["cuda"] = tensor_bytes(self._device.get_state())
         if megatron_tracker() is not None:
@@ -217,18 +214,12 @@ class RandomGenerators:
 
     def apply(self, state: RandomState) -> None:
         """Set the generators to what `capture` returned; kinds that it lacks stay as they are."""
+        set_host_states(state)
         states = self.save()
-        for kind, frozen in state.items():
-            if kind == "numpy":
-                import numpy
-
-                own = states["numpy"] = thaw(frozen)
-                if isinstance(own, tuple):
-                    states["numpy"] = (own[0], numpy.frombuffer(own[1], numpy.uint32), *own[2:])
-            elif kind in ("torch", "cuda"):
-                states[kind] = byte_tensor(frozen)  # type: ignore[literal-required]
-            elif kind in ("python", "megatron"):
-                states[kind] = thaw(frozen)  # type: ignore[literal-required]
+        if "cuda" in state:
+            states["cuda"] = byte_tensor(state["cuda"])
+        if "megatron" in state:
+            states["megatron"] = thaw(state["megatron"])
         self.load(states)
         for index, generator in enumerate(self.loader_generators):
             if frozen := state.get(f"loader {index}", b""):

@@ -18,7 +18,8 @@ CONTINUE_VARIABLE: Final = "OUTRIDER_CONTINUE"
 #: format 3 may have trained tensors outside the model, and the count of `Run.enumerate`.
 #: One of format 4 may have the script's counters of epochs, and one of format 5 whether the script
 #: clears its optimizer's state. Format 6 has one digest of each argument, those of configuration
-#: files, and may have the position of a plain loader.
+#: files, and may have the position of a plain loader, the generators of a loader's workers, and
+#: the unattached objects that have changed.
 FORMAT: Final = 6
 #: Programs that start a worker with arguments of their own.
 _WORKERS: Final = ("ray/_private/workers/default_worker.py", "/ipykernel_launcher.py")

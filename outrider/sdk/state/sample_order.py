@@ -16,7 +16,7 @@ from outrider.sdk.state.randomness import RandomGenerators, RandomState
 #: Moment -> the generators before it, if random numbers were drawn then. The moments are `loader`
 #: (it makes its iterator), `iter` (the sampler does) and `first` (the sampler's first index).
 #: `used` has those of them that the sampler has drawn from, and `batch` those that a stream has
-#: drawn from for its first batch.
+#: drawn from for its first batch. `workers`: see `outrider.sdk.state.worker_generators`.
 Order = dict[str, RandomState]
 
 

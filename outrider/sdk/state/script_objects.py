@@ -11,7 +11,7 @@ import random
 import re
 import sys
 import types
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, Literal, NamedTuple
 
 from outrider.sdk.state.generator_state import GeneratorState, is_generator
@@ -63,17 +63,18 @@ def unattached_objects(state: TrainingState, covered: Iterable[object]) -> list[
     return found
 
 
-def saved_tensors(state: TrainingState) -> Callable[[Any], bool]:
-    """Return a test of whether a tensor shares its memory with one that is saved now."""
-
-    def storage(tensor: Any) -> int:
-        local = tensor._local_tensor if is_sharded(tensor) else tensor
-        return int(local.untyped_storage().data_ptr())
-
+def saved_storages(state: TrainingState) -> set[int]:
+    """Return the memory of the attached objects' tensors, and of the parameters' gradients."""
+    parameters = [x for model in state.models.values() for x in named_parameters(model).values()]
     tensors = [tensor for group in state.tensor_groups() for tensor in group.tensors]
-    tensors += _leaves(dict(state.listed_tensors), 2)
-    saved = {storage(tensor) for tensor in tensors if is_readable(tensor)}
-    return lambda tensor: storage(tensor) in saved
+    tensors += _leaves([dict(state.listed_tensors), parameters, [x.grad for x in parameters]], 3)
+    return set(map(storage_of, filter(is_readable, tensors)))
+
+
+def storage_of(tensor: Any) -> int:
+    """Return a number that a readable tensor has in common with its views."""
+    local = tensor._local_tensor if is_sharded(tensor) else tensor
+    return int(local.untyped_storage().data_ptr())
 
 
 def _items(container: Any) -> Iterator[tuple[str, Any]]:

@@ -1,44 +1,43 @@
-"""Find state of the script that changes during training and is not saved.
+"""Find state that changes during training, and that a resume would lose.
 
-That is objects that are not attached, and attributes inside those that are. They are searched once,
-after the first step. A few of their values are compared with those of that time after 2, 4, 8, ..
-steps, up to `_LAST_STEP`. What never changes, such as a frozen teacher model or a mask, need not be
-saved and is not named. Values on a device are compared at a later check, once they have arrived.
-
-A tensor that the first step makes for an attribute may be a constant, or come from the first batch.
-Only a restart tells them apart, so its digest is saved, and compared with the one made then.
+That is objects that are not attached, and changes to the attached ones between two steps. The
+objects are searched once, after the first step, and a few of their values are compared with those
+of that time. What never changes, such as a frozen teacher model, need not be saved, and nothing
+tells it from an average before its first change. Values on a device are compared at a later check,
+once they have arrived.
 """
 
 import collections
-import hashlib
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.state import inner_state
+from outrider.sdk.state import run_identity
 from outrider.sdk.state.frozen import freeze
 from outrider.sdk.state.generator_state import GeneratorState, is_generator
-from outrider.sdk.state.inner_state import InnerAttribute
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.script_objects import (
     Kind,
     ScriptObject,
     held_values,
-    saved_tensors,
+    saved_storages,
+    storage_of,
     unattached_objects,
 )
 from outrider.sdk.state.tensor_samples import TensorSample, is_readable
 from outrider.sdk.state.training_state import TrainingState
 
-_LAST_STEP: Final = 1024
-#: A later change may be a copy of the best weights, for which no job is stopped.
+#: Objects are compared after 2, 4, 8, .. steps, and then at this interval.
+_INTERVAL_STEPS: Final = 64
+#: After a later change the job goes on, because nothing is lost yet. Its restart is refused.
 _LAST_REFUSED_STEP: Final = 4
+#: A state that changes in each of so many first gaps between steps does so by the loop's design.
+_GAPS: Final = 2
 #: Tensors of an object that are compared, evenly spaced.
 _TENSORS_MAX: Final = 16
-#: Tensors from the first step whose digests are saved with each step; one does for all layers.
-_FIRST_VALUES_MAX: Final = 16
 
 #: Plain values and samples of tensors, by their place in an object.
 _Reading = dict[object, object]
@@ -46,49 +45,49 @@ _Reading = dict[object, object]
 
 @dataclass(slots=True)
 class _Watched:
-    """An object or an attribute, and its values.
+    """An object and its values.
 
     Attributes:
         read: returns the present values; None: it is gone, or is no state.
         report: names it.
         later: readings that are not compared yet.
-        may_grow: values in new places are no change, as in a cache with a table for each length.
     """
 
     read: Callable[[], _Reading | None]
     report: Callable[[], None]
     first: _Reading
-    may_grow: bool = False
     later: collections.deque[_Reading] = field(default_factory=collections.deque)
 
 
 class UnsavedState:
-    """Watches the unattached objects of one rank.
+    """Watches the state of one rank. For the training thread.
 
     Args:
-        first_values: the digests of tensors from the first step; a restore fills it.
+        changed: by name, the advice for each unattached object with weights or moments that has
+            changed. It is saved with each step, and a restore fills it.
 
     Attributes:
         covered: objects whose state an integration saves in its own way.
-        refusal: names an object with weights or moments that changes in the first steps.
+        refusal: why the job must not go on; empty: nothing is known.
     """
 
     def __init__(
-        self, state: TrainingState, generators: RandomGenerators, first_values: dict[str, bytes]
+        self, state: TrainingState, generators: RandomGenerators, changed: dict[str, str]
     ) -> None:
-        self._first_values = first_values
+        self._changed = changed
         self._state = state
         self._generators = generators
         self.covered: list[object] = []
         self.refusal = ""
-        self._refuses = False
+        self._steps_done = 0
         self._watched: list[_Watched] = []
-        #: By name, the tensors in attributes before the first step, which may set them for good.
-        self._initial: dict[str, _Reading] = {}
-        self._set_at_start: set[str] = set()
-        self._made_by_first_step: dict[tuple[type, str], tuple[str, _Watched]] = {}
-        #: Attributes that have changed, by class: one decision and one line do for all layers.
-        self._judged: set[tuple[type, str]] = set()
+        #: As of this check; None: not listed yet.
+        self._saved: set[int] | None = None
+        self._gaps_left = 0 if state.has_masters else _GAPS
+        #: The attached tensors at the end of the last step, in the first steps.
+        self._at_step_end: _Reading | None = None
+        #: Such readings and those at the begin of the next step, until they are compared.
+        self._gaps: list[tuple[_Reading, _Reading]] = []
 
     def find(self) -> list[ScriptObject]:
         """Return the unattached objects that the script has now."""
@@ -97,109 +96,108 @@ class UnsavedState:
         ]
         return unattached_objects(self._state, [*self.covered, *of_loaders])
 
-    def check(self, steps_done: int) -> None:
-        """Search or compare. Call it between two steps, after 0, 1, 2, 4, .. of them."""
-        self._refuses = steps_done <= _LAST_REFUSED_STEP
+    def step_ended(self) -> None:
+        """Note that a step has ended that can be saved."""
+        self._at_step_end = self._read_attached() if self._gaps_left else None
+
+    def check_gap(self, *, is_training: bool) -> None:
+        """Compare the attached tensors as a step begins. An evaluation may swap in others."""
+        if self._at_step_end is not None and is_training:
+            self._gaps.append((self._at_step_end, self._read_attached()))
+            self._gaps_left -= 1
+        self._at_step_end = None
+        if self._gaps and all(_is_ready(reading) for gap in self._gaps for reading in gap):
+            if any(_values(before) == _values(after) for before, after in self._gaps):
+                self._gaps_left = 0
+                self._gaps = []
+            elif not self._gaps_left:
+                self._gaps = []
+                self.refusal = (
+                    "parameters, optimizer state or tensors in `extra` change between steps, and a "
+                    "resume would lose that change: move it into `run.step()`, or with Accelerate "
+                    "before the scheduler's step"
+                )
+
+    def check_objects(self, steps_done: int) -> None:
+        """Search or compare, if that is due. Call it as each step begins."""
+        self._steps_done = steps_done
+        self._saved = None
         try:
             if not steps_done:
-                attributes = inner_state.inner_attributes(self._state, self.covered)
-                is_saved = saved_tensors(self._state)
-                self._set_at_start = {found.name for found in attributes if _has_values(found)}
-                self._initial = {
-                    found.name: _attribute_reader(found, is_saved)() or {}
-                    for found in attributes
-                    if hasattr(found.value(), "shape") and not found.is_named_as_cache
-                }
+                self._check_restart()
             elif steps_done == 1:
-                attributes = inner_state.inner_attributes(self._state, self.covered)
-                is_saved = saved_tensors(self._state)
-                self._watched = [self._watch(found) for found in self.find()]
-                self._watched += [self._watch_inner(found, is_saved) for found in attributes]
-            else:
-                self._watched = [item for item in self._watched if _is_unchanged(item, steps_done)]
-                self._compare_first_values()
+                self._watched = [*map(self._watch, self.find()), *self._watch_buffers()]
+            elif steps_done.bit_count() == 1 or not steps_done % _INTERVAL_STEPS:
+                self._watched = list(filter(_is_unchanged, self._watched))
         except Exception as error:  # the script's objects may be anything
             info(f"the search for state that is not saved has failed: {error!r}")
             self._watched = []
 
+    def _check_restart(self) -> None:
+        if self._changed and not run_identity.continues_any():
+            lost = (self._changed.get(found.name) for found in self.find())
+            if advice := next(filter(None, lost), ""):
+                self.refusal = f"{advice}. To go on without, set {run_identity.CONTINUE_VARIABLE}=1"
+        self._changed.clear()
+
+    def _read_attached(self) -> _Reading:
+        """Return samples, which show writes through `.data`, and the counts of all other writes."""
+        reading: _Reading = {}
+        for index, (role, tensors, _) in enumerate(self._state.tensor_groups()):
+            if role != "buffers":
+                reading |= {(index, at): x for at, x in (_sample(list(tensors)) or {}).items()}
+                reading[index] = [x._version for x in tensors if not x.is_inference()]
+        return reading
+
+    def _own_values(self, found: ScriptObject) -> list[Any]:
+        """Return an object's tensors, except saved ones: a framework has many views of those."""
+        if self._saved is None:
+            self._saved = saved_storages(self._state)
+        tensors = (x for x in held_values(found) if not is_generator(x) and is_readable(x))
+        return [tensor for tensor in tensors if storage_of(tensor) not in self._saved]
+
     def _watch(self, found: ScriptObject) -> _Watched:
-        read = _reader(found)
-        key, advice = f"unsaved {found.name}", self._advice(found)
+        read = _reader(found, self._own_values)
+        name = found.name
+        advice = self._advice(found)
         has_weights = found.kind != "generator"
         if found.kind == "object":  # an average, and not a list of losses
-            shapes = {getattr(value, "shape", None) for value in held_values(found)}
+            shapes = {value.shape for value in self._own_values(found)}
             trained = (x for item in self._state.optimizers.values() for x in item.trained())
             has_weights = all(x.shape in shapes for x in trained if x.requires_grad)
 
         def report() -> None:
-            if self._refuses and has_weights:
+            if has_weights and self._steps_done <= _LAST_REFUSED_STEP:
                 self.refusal = advice
+            elif has_weights:
+                self._changed[name] = advice
+                warn_once(advice, f"{advice}. Until then, a restart is refused")
             else:
-                warn_once(key, advice)
+                warn_once(advice, advice)
 
-        if self._refuses and type(found.value).__name__ == "AveragedModel":  # torch's SWA
+        if type(found.value).__name__ == "AveragedModel":  # torch's SWA
             report()
         return _Watched(read, report, read() or {})
 
-    def _watch_inner(self, attribute: InnerAttribute, is_saved: Callable[[Any], bool]) -> _Watched:
-        read_values = _attribute_reader(attribute, is_saved)
-        value = attribute.value()
-        is_table = isinstance(value, dict) and not any(
-            isinstance(item, int | float) for item in dict.values(value)
-        )
-        values = read_values() or {}
-        initial = self._initial.pop(attribute.name, {})
-        watched = _Watched(
-            read_values,
-            lambda: self._report_inner(attribute),
-            {place: initial.get(place, now) for place, now in values.items()},
-            may_grow=(is_table and len(value) > 0) or attribute.is_named_as_cache,
-        )
-        is_new = attribute.name not in self._set_at_start and _has_values(attribute)
-        if is_new and values and not attribute.is_named_as_cache:
-            kind = (type(attribute.owner()), attribute.key)
-            self._made_by_first_step.setdefault(kind, (attribute.name, watched))
-        return watched
+    def _watch_buffers(self) -> Iterator[_Watched]:
+        """Yield the buffers that are not persistent; one does for all layers of a class.
 
-    def _compare_first_values(self) -> None:
-        """Name the tensors that have stayed since the first step, and were others last time."""
-        unchanged = set(map(id, self._watched))
-        for kind, (name, watched) in list(self._made_by_first_step.items()):
-            if id(watched) in unchanged and watched.later:
-                continue  # its values have not arrived
-            del self._made_by_first_step[kind]
-            if id(watched) not in unchanged:
-                continue
-            values = repr(_values(watched.first)).encode()
-            digest = hashlib.blake2b(values, digest_size=8).digest()
-            key = f"{name} {list(watched.first)}"  # a table for another shape is another one
-            if self._first_values.get(key, digest) != digest:
-                warn_once(
-                    f"unsaved {name}",
-                    f"the first step has set `{name}` to other values "
-                    "than before the restart. To save it, make it a persistent buffer",
-                )
-            elif len(self._first_values) < _FIRST_VALUES_MAX:
-                self._first_values[key] = digest
-
-    def _report_inner(self, attribute: InnerAttribute) -> None:
-        """Name an attribute that has changed."""
-        kind = (type(attribute.owner()), attribute.key)
-        if kind in self._judged:
-            return
-        self._judged.add(kind)
-        if inner_state.is_saved_elsewhere(attribute, self._state):
-            return
-        what = "attribute"
-        how = f'return it as "{attribute.key}" from the `state_dict` of an object in `extra`'
-        if attribute.is_buffer:
-            what = "buffer"
-            how = "register it with `persistent=True`"
-        warn_once(
-            f"unsaved {attribute.name}",
-            f"the {what} `{attribute.name}` changes during training but is in no `state_dict`, so "
-            f"it starts over after a restart. If a step uses its earlier value, {how}",
-        )
+        They may be caches or statistics, whose loss changes nothing, so they are only named.
+        """
+        buffers = {
+            (type(module), key): (f"{path}.{key}", weakref.ref(module))
+            for model in self._state.models.values()
+            for path, module in model.named_modules(prefix="model")
+            for key in module._non_persistent_buffers_set
+        }
+        for (_, key), (name, module) in buffers.items():
+            advice = (
+                f"the buffer `{name}` changes during training but is in no `state_dict`, so it "
+                "starts over after a restart. If a step uses its earlier value, register it with "
+                "`persistent=True`"
+            )
+            read = _buffer_reader(module, key)
+            yield _Watched(read, partial(warn_once, advice, advice), read() or {})
 
     def _advice(self, found: ScriptObject) -> str:
         name = found.name
@@ -224,27 +222,16 @@ class UnsavedState:
         )
 
 
-def _has_values(attribute: InnerAttribute) -> bool:
-    """Return whether an attribute is a tensor or array that is not empty."""
-    return 0 not in getattr(attribute.value(), "shape", (0,))
-
-
-def _is_unchanged(watched: _Watched, steps_done: int) -> bool:
+def _is_unchanged(watched: _Watched) -> bool:
     """Return whether something is still to be watched; name it if it has changed."""
-    if steps_done <= _LAST_STEP:
-        if (reading := watched.read()) is None:
-            return False
-        watched.later.append(reading)
+    if (reading := watched.read()) is None:
+        return False
+    watched.later.append(reading)
     while watched.later and _is_ready(watched.first) and _is_ready(watched.later[0]):
-        reading = watched.later.popleft()
-        first, now = _values(watched.first), _values(reading)
-        if watched.may_grow:
-            places = first.keys() & now.keys()
-            first, now = ({place: values[place] for place in places} for values in (first, now))
-        if now != first:
+        if _values(watched.later.popleft()) != _values(watched.first):
             watched.report()
             return False
-    return steps_done < _LAST_STEP or bool(watched.later)
+    return True
 
 
 def _is_ready(reading: _Reading) -> bool:
@@ -258,7 +245,9 @@ def _values(reading: _Reading) -> _Reading:
     }
 
 
-def _reader(found: ScriptObject) -> Callable[[], _Reading | None]:
+def _reader(
+    found: ScriptObject, own_values: Callable[[ScriptObject], list[Any]]
+) -> Callable[[], _Reading | None]:
     """Return a function that reads some values of an object, and keeps no tensor of it alive."""
     if found.kind == "generator":
         return _generator_reader(found.value)
@@ -270,37 +259,19 @@ def _reader(found: ScriptObject) -> Callable[[], _Reading | None]:
 
     def read() -> _Reading | None:
         value = reference()
-        return None if value is None else _sample(held_values(ScriptObject(name, kind, value)))
+        return None if value is None else _sample(own_values(ScriptObject(name, kind, value)))
 
     return read
 
 
-def _attribute_reader(
-    attribute: InnerAttribute, is_saved: Callable[[Any], bool]
-) -> Callable[[], _Reading | None]:
-    """Return a function that reads an attribute, without what belongs to a pass or is saved."""
-    import torch
+def _buffer_reader(module: weakref.ref[Any], key: str) -> Callable[[], _Reading | None]:
+    """Return a reader that gives None for a buffer that gets another shape, as a cache does."""
 
-    is_cache = attribute.is_named_as_cache
-    if is_generator(value := attribute.value()):
-        # The search for objects finds those of modules.
-        is_found = isinstance(attribute.owner(), torch.nn.Module)
-        return (lambda: None) if is_found else _generator_reader(value)
+    def buffer() -> Any:
+        return getattr(module(), "_buffers", {}).get(key)
 
-    def read() -> _Reading | None:
-        reading: _Reading = {}
-        for place, leaf in inner_state.leaves(attribute.value()):
-            if isinstance(leaf, torch.Tensor):
-                if not leaf.requires_grad and is_readable(leaf) and not is_saved(leaf):
-                    reading[place, leaf.shape] = TensorSample(leaf)
-            elif isinstance(leaf, int | float):
-                if not (is_cache and "len" in f"{attribute.key} {place}"):
-                    reading[place] = repr(leaf)  # NaN equals itself
-            elif not is_generator(leaf):
-                reading[place, leaf.shape] = leaf.flat[:: max(1, leaf.size // 256)].tobytes()
-        return reading
-
-    return read
+    shape = getattr(buffer(), "shape", None)
+    return lambda: _sample([buffer()]) if getattr(buffer(), "shape", None) == shape else None
 
 
 def _generator_reader(generator: Any) -> Callable[[], _Reading | None]:
@@ -334,6 +305,6 @@ def _position(rng_state: tuple[Any, ...]) -> int:
 def _sample(values: list[Any]) -> _Reading | None:
     if any(value is None for value in values):
         return None
-    readable = [value for value in values if not is_generator(value) and is_readable(value)]
+    readable = [value for value in values if is_readable(value)]
     chosen = readable[:: -(-len(readable) // _TENSORS_MAX) or 1]
     return dict(enumerate(map(TensorSample, chosen)))
