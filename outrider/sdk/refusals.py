@@ -72,9 +72,10 @@ class Refusals:
             self._has_begun = True
         training = self._parts.training
         if self._is_active and not training.device.is_capturing():
-            self._unsaved.check_gap(is_training=training.progress.training)
-            if self._identity.slot == 0:
-                self._unsaved.check_objects(steps_done)
+            searches = self._identity.slot == 0
+            self._unsaved.check(
+                steps_done, is_training=training.progress.training, searches=searches
+            )
             _refuse_outside_check(self._unsaved.refusal)
 
     def step_ends(self) -> None:
@@ -95,8 +96,9 @@ class Refusals:
             return
         progress = self._parts.training.progress
         is_savable = progress.boundary.step == progress.finished
-        why = self._copier.not_saved
-        if why or (why := "" if self._has_ended else _why_not_savable(self._state)):
+        if why := self._copier.not_saved or (
+            "" if self._has_ended else _why_not_savable(self._state)
+        ):
             _refuse_outside_check(f"this job cannot be saved: {why}. {_WHAT_IS_SAVED}")
         self._has_ended = True
         if is_savable and not self._parts.training.device.is_capturing():

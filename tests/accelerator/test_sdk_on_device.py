@@ -204,10 +204,10 @@ def test_a_buffer_that_is_not_saved_is_named_without_a_wait() -> None:
     with control.Hold(torch.accelerator.current_stream(3)), control.counting_waits() as waits:
         for steps_done in (1, 2, 4):
             model.balance.add_(1)
-            unsaved.check_objects(steps_done)
+            unsaved.check(steps_done, is_training=True, searches=True)
     assert (causes(waits), lines) == ({}, [])
     control.settle()
-    unsaved.check_objects(8)
+    unsaved.check(8, is_training=True, searches=True)
     (line,) = lines
     assert "the buffer `model.balance` changes" in line
 

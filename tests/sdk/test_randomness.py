@@ -44,10 +44,21 @@ def test_a_reseeded_step_draws_the_same_numbers_again():
 
 def test_restores_saved_random_state():
     generators = RandomGenerators(7, 3, "saved")
-    state = generators.save()
+    state = generators.capture()
     first = _draw()
     _draw()
-    generators.load(state)
+    generators.apply(state)
+    assert _draw() == first
+
+
+def test_loads_the_random_state_of_format_1():
+    states = {
+        "torch": torch.get_rng_state(),
+        "python": random.getstate(),
+        "numpy": numpy.random.get_state(),
+    }
+    first = _draw()
+    RandomGenerators(7, 3, "saved").load(states)
     assert _draw() == first
 
 

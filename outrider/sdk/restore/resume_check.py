@@ -87,7 +87,7 @@ def probe_output(
     import torch
 
     modes = [(module, module.training) for model in models for module in model.modules()]
-    state = generators.save()
+    state = {kind: was for kind, was in generators.capture().items() if "loader" not in kind}
     try:
         for module, _ in modes:
             module.training = False
@@ -96,7 +96,7 @@ def probe_output(
     finally:
         for module, mode in modes:
             module.training = mode
-        generators.load(state)
+        generators.apply(state)
     if output is None:  # a pipeline stage that is not the last
         return []
     local = output.to_local() if hasattr(output, "to_local") else torch.as_tensor(output)

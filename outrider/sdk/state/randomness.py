@@ -19,7 +19,7 @@ import hashlib
 import random
 import sys
 from collections.abc import Collection, Mapping
-from typing import Any, Final, Literal, NotRequired, Protocol, TypedDict
+from typing import Any, Final, Literal, Protocol
 
 from outrider.sdk.state.frozen import byte_tensor, freeze, tensor_bytes, thaw
 from outrider.sdk.state.rng_state import host_states, set_host_states
@@ -48,16 +48,6 @@ def derive_seed(seed: int, slot: int, step: int, position: int) -> int:
         value = ((value ^ (value >> 27)) * 0x94D049BB133111EB) & _MASK
         value ^= value >> 31
     return value >> 1
-
-
-class GeneratorStates(TypedDict):
-    """State of each generator of a process, in the form that its library returns and loads."""
-
-    torch: Any
-    python: tuple[Any, ...]
-    numpy: NotRequired[Any]
-    cuda: NotRequired[Any]
-    megatron: NotRequired[Mapping[str, Any]]
 
 
 class LoaderState(Protocol):
@@ -206,8 +196,11 @@ class RandomGenerators:
         state = host_states()
         if self._device.is_in_use():
             state["cuda"] = tensor_bytes(self._device.get_state())
-        if megatron_tracker() is not None:
-            state["megatron"] = freeze(self.save()["megatron"])
+        if (tracker := megatron_tracker()) is not None:
+            named = tracker.get_states()  # generators where CUDA graphs are used, else their states
+            state["megatron"] = freeze(
+                {name: x.get_state() if hasattr(x, "get_state") else x for name, x in named.items()}
+            )
         for index, generator in enumerate(self.loader_generators):
             state[f"loader {index}"] = generator.frozen()
         return state
@@ -215,12 +208,16 @@ class RandomGenerators:
     def apply(self, state: RandomState) -> None:
         """Set the generators to what `capture` returned; kinds that it lacks stay as they are."""
         set_host_states(state)
-        states = self.save()
         if "cuda" in state:
-            states["cuda"] = byte_tensor(state["cuda"])
-        if "megatron" in state:
-            states["megatron"] = thaw(state["megatron"])
-        self.load(states)
+            self._device.set_state(byte_tensor(state["cuda"]))
+        if "megatron" in state and (tracker := megatron_tracker()) is not None:
+            saved = thaw(state["megatron"])
+            tracker.set_states(
+                {
+                    name: x.set_state(saved[name]) if hasattr(x, "set_state") else saved[name]
+                    for name, x in tracker.get_states().items()
+                }
+            )
         for index, generator in enumerate(self.loader_generators):
             if frozen := state.get(f"loader {index}", b""):
                 generator.load(frozen)
@@ -249,40 +246,7 @@ class RandomGenerators:
         self.apply(shared)
         return self.capture()
 
-    def save(self) -> GeneratorStates:
-        """Return the state of every generator, in the form that its library has."""
-        state: GeneratorStates = {
-            "torch": self._torch.get_rng_state(),
-            "python": random.getstate(),
-        }
-        if (numpy := sys.modules.get("numpy")) is not None:
-            state["numpy"] = numpy.random.get_state()
-        if self._device.is_in_use():
-            state["cuda"] = self._device.get_state()
-        if (tracker := megatron_tracker()) is not None:
-            state["megatron"] = {  # generators where CUDA graphs are used, else their states
-                name: generator.get_state() if hasattr(generator, "get_state") else generator
-                for name, generator in tracker.get_states().items()
-            }
-        return state
-
-    def load(self, state: GeneratorStates) -> None:
-        """Restore a state that `save` returned."""
-        self._torch.set_rng_state(state["torch"])
-        random.setstate(state["python"])
-        if "numpy" in state:
-            import numpy
-
-            numpy.random.set_state(state["numpy"])
-        if "cuda" in state:
-            self._device.set_state(state["cuda"])
-        if "megatron" in state and (tracker := megatron_tracker()) is not None:
-            saved = state["megatron"]
-            tracker.set_states(
-                {
-                    name: generator.set_state(saved[name])
-                    if hasattr(generator, "set_state")
-                    else saved[name]
-                    for name, generator in tracker.get_states().items()
-                }
-            )
+    def load(self, states: Mapping[str, Any]) -> None:
+        """Set the generators from a snapshot of format 1, which has them as their libraries do."""
+        convert = {"torch": tensor_bytes, "cuda": tensor_bytes}
+        self.apply({kind: convert.get(kind, freeze)(state) for kind, state in states.items()})

@@ -68,13 +68,13 @@ def saved_storages(state: TrainingState) -> set[int]:
     parameters = [x for model in state.models.values() for x in named_parameters(model).values()]
     tensors = [tensor for group in state.tensor_groups() for tensor in group.tensors]
     tensors += _leaves([dict(state.listed_tensors), parameters, [x.grad for x in parameters]], 3)
-    return set(map(storage_of, filter(is_readable, tensors)))
+    return set(map(storage_of, tensors))
 
 
 def storage_of(tensor: Any) -> int:
-    """Return a number that a readable tensor has in common with its views."""
+    """Return a number that a tensor has in common with its views."""
     local = tensor._local_tensor if is_sharded(tensor) else tensor
-    return int(local.untyped_storage().data_ptr())
+    return int(local.untyped_storage().data_ptr()) if is_readable(tensor) else id(tensor)
 
 
 def _items(container: Any) -> Iterator[tuple[str, Any]]:
@@ -209,22 +209,16 @@ class _Search:
 
     def _add(self, values: Iterable[Any]) -> None:
         self._tensors.update(
-            _address(value) for value in values if isinstance(value, self._torch.Tensor)
+            storage_of(value) for value in values if isinstance(value, self._torch.Tensor)
         )
 
     def _is_known(self, tensor: Any) -> bool:
-        return _address(tensor) in self._tensors
+        return storage_of(tensor) in self._tensors
 
 
 def _buffers(module: Any) -> list[Any]:
     """Return a module's buffers. Megatron's DDP has a list in place of the method `buffers`."""
     return [buffer for _, buffer in module.named_buffers()]
-
-
-def _address(tensor: Any) -> int:
-    """Return a number that a tensor has in common with its detached aliases."""
-    local = tensor._local_tensor if is_sharded(tensor) else tensor
-    return (local.data_ptr() if not local.is_sparse else 0) or id(tensor)
 
 
 def _has_state_dict(value: object) -> bool:

@@ -8,8 +8,9 @@ once they have arrived.
 """
 
 import collections
+import contextlib
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -17,7 +18,7 @@ from typing import Any, Final
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import run_identity
 from outrider.sdk.state.frozen import freeze
-from outrider.sdk.state.generator_state import GeneratorState, is_generator
+from outrider.sdk.state.generator_state import GeneratorState
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.script_objects import (
     Kind,
@@ -36,6 +37,10 @@ _INTERVAL_STEPS: Final = 64
 _LAST_REFUSED_STEP: Final = 4
 #: A state that changes in each of so many first gaps between steps does so by the loop's design.
 _GAPS: Final = 2
+_BETWEEN_STEPS: Final = (
+    "parameters, optimizer state or tensors in `extra` change between steps, and a resume would "
+    "lose that change: move it into `run.step()`, or with Accelerate before the scheduler's step"
+)
 #: Tensors of an object that are compared, evenly spaced.
 _TENSORS_MAX: Final = 16
 
@@ -98,40 +103,36 @@ class UnsavedState:
 
     def step_ended(self) -> None:
         """Note that a step has ended that can be saved."""
-        self._at_step_end = self._read_attached() if self._gaps_left else None
+        with contextlib.suppress(Exception):  # a script may train any kind of tensor
+            if self._gaps_left > len(self._gaps):
+                self._at_step_end = self._read_attached()
 
-    def check_gap(self, *, is_training: bool) -> None:
-        """Compare the attached tensors as a step begins. An evaluation may swap in others."""
-        if self._at_step_end is not None and is_training:
-            self._gaps.append((self._at_step_end, self._read_attached()))
-            self._gaps_left -= 1
-        self._at_step_end = None
-        if self._gaps and all(_is_ready(reading) for gap in self._gaps for reading in gap):
-            if any(_values(before) == _values(after) for before, after in self._gaps):
-                self._gaps_left = 0
-                self._gaps = []
-            elif not self._gaps_left:
-                self._gaps = []
-                self.refusal = (
-                    "parameters, optimizer state or tensors in `extra` change between steps, and a "
-                    "resume would lose that change: move it into `run.step()`, or with Accelerate "
-                    "before the scheduler's step"
-                )
-
-    def check_objects(self, steps_done: int) -> None:
-        """Search or compare, if that is due. Call it as each step begins."""
+    def check(self, steps_done: int, *, is_training: bool, searches: bool) -> None:
+        """Compare what is due as a step begins; `searches`: also unattached objects."""
         self._steps_done = steps_done
         self._saved = None
         try:
-            if not steps_done:
+            self._check_gap(is_training=is_training)
+            if searches and not steps_done:
                 self._check_restart()
-            elif steps_done == 1:
+            elif searches and steps_done == 1:
                 self._watched = [*map(self._watch, self.find()), *self._watch_buffers()]
             elif steps_done.bit_count() == 1 or not steps_done % _INTERVAL_STEPS:
                 self._watched = list(filter(_is_unchanged, self._watched))
         except Exception as error:  # the script's objects may be anything
             info(f"the search for state that is not saved has failed: {error!r}")
             self._watched = []
+
+    def _check_gap(self, *, is_training: bool) -> None:
+        before, self._at_step_end = self._at_step_end, None
+        if before is not None and is_training:  # an evaluation may swap in other weights
+            self._gaps.append((before, self._read_attached()))
+        while self._gaps and all(map(_is_ready, self._gaps[0])):
+            first, second = map(_values, self._gaps.pop(0))
+            self._gaps_left = self._gaps_left - 1 if first != second else 0
+            if not self._gaps_left:
+                self._gaps = []
+                self.refusal = self.refusal if first == second else _BETWEEN_STEPS
 
     def _check_restart(self) -> None:
         if self._changed and not run_identity.continues_any():
@@ -145,7 +146,7 @@ class UnsavedState:
         reading: _Reading = {}
         for index, (role, tensors, _) in enumerate(self._state.tensor_groups()):
             if role != "buffers":
-                reading |= {(index, at): x for at, x in (_sample(list(tensors)) or {}).items()}
+                reading |= {(index, at): x for at, x in _sample(tensors).items()}
                 reading[index] = [x._version for x in tensors if not x.is_inference()]
         return reading
 
@@ -153,8 +154,7 @@ class UnsavedState:
         """Return an object's tensors, except saved ones: a framework has many views of those."""
         if self._saved is None:
             self._saved = saved_storages(self._state)
-        tensors = (x for x in held_values(found) if not is_generator(x) and is_readable(x))
-        return [tensor for tensor in tensors if storage_of(tensor) not in self._saved]
+        return [x for x in held_values(found) if storage_of(x) not in self._saved]
 
     def _watch(self, found: ScriptObject) -> _Watched:
         read = _reader(found, self._own_values)
@@ -162,7 +162,7 @@ class UnsavedState:
         advice = self._advice(found)
         has_weights = found.kind != "generator"
         if found.kind == "object":  # an average, and not a list of losses
-            shapes = {value.shape for value in self._own_values(found)}
+            shapes = {getattr(value, "shape", None) for value in self._own_values(found)}
             trained = (x for item in self._state.optimizers.values() for x in item.trained())
             has_weights = all(x.shape in shapes for x in trained if x.requires_grad)
 
@@ -196,8 +196,8 @@ class UnsavedState:
                 "starts over after a restart. If a step uses its earlier value, register it with "
                 "`persistent=True`"
             )
-            read = _buffer_reader(module, key)
-            yield _Watched(read, partial(warn_once, advice, advice), read() or {})
+            read = partial(_read_buffer, module, key)
+            yield _Watched(read, partial(warn_once, advice, advice), read())
 
     def _advice(self, found: ScriptObject) -> str:
         name = found.name
@@ -228,7 +228,10 @@ def _is_unchanged(watched: _Watched) -> bool:
         return False
     watched.later.append(reading)
     while watched.later and _is_ready(watched.first) and _is_ready(watched.later[0]):
-        if _values(watched.later.popleft()) != _values(watched.first):
+        now = watched.later.popleft()
+        # A cache may grow, and a sharded model gathers other parameters: only the same can differ.
+        watched.first = now | watched.first
+        if not _values(now).items() <= _values(watched.first).items():
             watched.report()
             return False
     return True
@@ -264,14 +267,8 @@ def _reader(
     return read
 
 
-def _buffer_reader(module: weakref.ref[Any], key: str) -> Callable[[], _Reading | None]:
-    """Return a reader that gives None for a buffer that gets another shape, as a cache does."""
-
-    def buffer() -> Any:
-        return getattr(module(), "_buffers", {}).get(key)
-
-    shape = getattr(buffer(), "shape", None)
-    return lambda: _sample([buffer()]) if getattr(buffer(), "shape", None) == shape else None
+def _read_buffer(module: weakref.ref[Any], key: str) -> _Reading:
+    return _sample([getattr(module(), "_buffers", {}).get(key)])
 
 
 def _generator_reader(generator: Any) -> Callable[[], _Reading | None]:
@@ -302,9 +299,6 @@ def _position(rng_state: tuple[Any, ...]) -> int:
     return int(rng_state[2] if isinstance(rng_state[0], str) else rng_state[1][-1])
 
 
-def _sample(values: list[Any]) -> _Reading | None:
-    if any(value is None for value in values):
-        return None
-    readable = [value for value in values if is_readable(value)]
-    chosen = readable[:: -(-len(readable) // _TENSORS_MAX) or 1]
-    return dict(enumerate(map(TensorSample, chosen)))
+def _sample(values: Sequence[Any]) -> _Reading:
+    chosen = enumerate(values[:: -(-len(values) // _TENSORS_MAX) or 1])
+    return {(at, x.shape): TensorSample(x) for at, x in chosen if is_readable(x)}
