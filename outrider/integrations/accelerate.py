@@ -6,7 +6,7 @@ the batch that they prefetch, and the objects that save hooks use.
 
 import contextlib
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 
@@ -52,8 +52,7 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
     has_position = is_stateful or loader_hooks.can_observe(inner)
     if inner is not None:  # without a position, its `state_dict` fails
         loader = _Loader(data, inner, accelerator.num_processes) if has_position else inner
-    hooks = list(accelerator._save_model_state_pre_hook.values())
-    of_hooks = _objects_of_hooks(hooks, accelerator)
+    of_hooks = _objects_of_hooks(accelerator)
     objects = {str(index): custom for index, custom in enumerate(accelerator._custom_objects)}
     objects |= {FRAMEWORK_PREFIX + name: _OnItsDevice(state) for name, state in of_hooks.items()}
     extra = FrameworkExtra(objects, options.pop("extra", None))
@@ -90,12 +89,6 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
     if has_position and run.restored_from and (condition := others.condition()):
         run.loop.report_inexact(condition)
     each_step = accelerator._schedulers if accelerator.step_scheduler_with_optimizer else []
-    if hooks and run.restored_from:
-        run.loop.report_inexact(
-            "the hooks of `register_save_state_pre_hook` save nothing but "
-            + ", ".join(["the models", *(f"`{name}`" for name in of_hooks)])
-            + ": they write files, and are not called for a snapshot"
-        )
     if hasattr(data, "base_dataloader"):  # which shows that the loop has continued without a call
         each_step = [*each_step, *(hook for hook in of_hooks.values() if hasattr(hook, "step"))]
     steps = LoopSteps(run, accelerator._models, each_step)
@@ -120,16 +113,16 @@ def _fetch_method(loader: Any) -> str:
     return "_fetch_batches" if hasattr(loader, "_fetch_batches") else "_update_state_dict"
 
 
-def _objects_of_hooks(hooks: Iterable[Any], accelerator: Any) -> dict[str, Any]:
+def _objects_of_hooks(accelerator: Any) -> dict[str, Any]:
     """Return by name the objects with a `state_dict` that checkpoint hooks use, such as an average.
 
-    Modules are left out: a hook also writes those that never change, and one that does is named by
-    `outrider.sdk.state.unsaved_state`.
+    Modules are left out: a hook also writes those that never change, and one that does is refused
+    (`outrider.sdk.state.unsaved_state`).
     """
     prepared = [*accelerator._optimizers, *accelerator._schedulers, *accelerator._dataloaders]
     known = {id(item) for item in (*prepared, *accelerator._custom_objects)}
     found = {}
-    for hook in filter(inspect.isfunction, hooks):
+    for hook in filter(inspect.isfunction, accelerator._save_model_state_pre_hook.values()):
         used = {name: hook.__globals__.get(name) for name in hook.__code__.co_names}
         for name, cell in zip(hook.__code__.co_freevars, hook.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # a variable that was never assigned

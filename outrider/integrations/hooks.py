@@ -18,12 +18,7 @@ def call_after(target: Any, method: str, hook: Callable[..., None]) -> None:
     @functools.wraps(plain)
     def hooked(*args: Any, **kwargs: Any) -> Any:
         result = plain(*args, **kwargs)
-        try:
-            hook(result, *args)
-        except OutriderError:  # a refusal
-            raise
-        except Exception as error:  # monitoring must not stop the training
-            warn_once(method, f"error in monitoring of {method}, training continues: {error!r}")
+        _call_hook(method, hook, result, *args)
         return result
 
     setattr(target, method, hooked)
@@ -35,15 +30,19 @@ def call_before(target: Any, method: str, hook: Callable[[], None]) -> None:
 
     @functools.wraps(plain)
     def hooked(*args: Any, **kwargs: Any) -> Any:
-        try:
-            hook()
-        except OutriderError:  # a refusal
-            raise
-        except Exception as error:  # monitoring must not stop the training
-            warn_once(method, f"error in monitoring of {method}, training continues: {error!r}")
+        _call_hook(method, hook)
         return plain(*args, **kwargs)
 
     setattr(target, method, hooked)
+
+
+def _call_hook(method: str, hook: Callable[..., None], *args: Any) -> None:
+    try:
+        hook(*args)
+    except OutriderError:  # a refusal
+        raise
+    except Exception as error:  # monitoring must not stop the training
+        warn_once(method, f"error in monitoring of {method}, training continues: {error!r}")
 
 
 def with_seed(options: Mapping[str, Any], seed: int) -> Mapping[str, Any]:

@@ -51,15 +51,24 @@ def install() -> None:
         def init(iterator: Any, loader: Any) -> None:
             plain(iterator, loader)
             observer: Any = loader_hooks.observers.get(loader)
-            # A stream is read again, and so are the batches since a rare snapshot of torchdata's.
-            is_stream = "Infinite" in type(loader.sampler).__name__
-            is_replayed = is_stream or getattr(loader, "snapshot_every_n_steps", 1) != 1
-            if observer is not None and loader.num_workers and not is_replayed:
+            if observer is not None and _can_keep(iterator, loader):
                 _keep_states(iterator, loader, observer.order.get("workers", {}))
 
         return init
 
     torch_patches.install(Patch.LOADER_WORKERS, wrap)
+
+
+def _can_keep(iterator: Any, loader: Any) -> bool:
+    from torch.utils.data import IterableDataset, MapDataPipe
+
+    return (
+        loader.num_workers > 0
+        and type(iterator).__module__.startswith(("torch.", "torchdata."))
+        # A stream is read again, and so are the batches since a rare snapshot of torchdata's.
+        and not isinstance(loader.dataset, IterableDataset | MapDataPipe)
+        and getattr(loader, "snapshot_every_n_steps", 1) == 1
+    )
 
 
 def _keep_states(iterator: Any, loader: Any, saved: RandomState) -> None:
