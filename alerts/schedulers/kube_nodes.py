@@ -20,6 +20,8 @@ TAINT: Final = "outrider.dev/quarantined"
 CONDITION: Final = "OutriderHealthy"
 #: Marks a node that was cordoned before Outrider's order: a release keeps it cordoned.
 CORDONED: Final = "outrider.dev/cordoned-before"
+#: The boot in which a node was taken out of service.
+BOOT: Final = "outrider.dev/boot"
 #: Taint of a healthy node while a job leaves it. Pods still get it if they fit nowhere else.
 AVOIDED: Final = "outrider.dev/avoided"
 
@@ -75,7 +77,7 @@ class KubeNodes:
             spec: JsonObject = {"taints": _other_taints(node) or None}
             if CORDONED not in annotations:
                 spec["unschedulable"] = None
-            removed = {FENCE: None, INCIDENT: None, REASON: None, CORDONED: None}
+            removed = {FENCE: None, INCIDENT: None, REASON: None, CORDONED: None, BOOT: None}
             return {"metadata": {"annotations": removed}, "spec": spec}
 
         node = await self._change_node(name, make_patch)
@@ -159,6 +161,7 @@ class KubeNodes:
                 FENCE: str(order.fence),
                 INCIDENT: str(order.incident),
                 REASON: reason_text(order),
+                BOOT: _boot_id(node),
             }
             if FENCE not in annotations and node["spec"].get("unschedulable"):
                 new_annotations[CORDONED] = "true"
@@ -193,6 +196,10 @@ class KubeNodes:
         await self._api.patch_status(f"/api/v1/nodes/{node}", patch)
 
 
+def _boot_id(node: JsonObject) -> str | None:
+    return ((node.get("status") or {}).get("nodeInfo") or {}).get("bootID") or None
+
+
 def _is_silent(node: JsonObject) -> bool:
     conditions = (node.get("status") or {}).get("conditions") or ()
     return any(
@@ -205,8 +212,10 @@ def _node_state(node: JsonObject) -> NodeState:
     conditions = (node.get("status") or {}).get("conditions") or ()
     ready = [condition for condition in conditions if condition.get("type") == "Ready"]
     # Other controllers uncordon nodes too, as the GPU operator does after a driver's upgrade.
+    # Only an uncordon after a new boot is taken for the end of a repair.
+    has_booted = annotations.get(BOOT) not in (None, _boot_id(node))
     is_tainted = len(_other_taints(node)) < len(node["spec"].get("taints") or ())
-    is_out = is_tainted or bool(node["spec"].get("unschedulable"))
+    is_out = (is_tainted and not has_booted) or bool(node["spec"].get("unschedulable"))
     return NodeState(
         node=node["metadata"]["name"],
         in_service=not is_out,

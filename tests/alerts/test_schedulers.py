@@ -933,6 +933,20 @@ async def test_an_uncordon_alone_returns_no_broken_node(stage: Stage) -> None:
     assert (await stage.scheduler.nodes())["n2"].in_service
 
 
+@pytest.mark.parametrize("stage", ["kubernetes"], indirect=True)
+async def test_an_uncordon_after_a_new_boot_returns_a_node(stage: Stage) -> None:
+    node = stage.cluster.nodes["n2"]
+    required = "architecture containerRuntimeVersion kernelVersion kubeProxyVersion kubeletVersion"
+    info = dict.fromkeys(f"{required} machineID operatingSystem osImage systemUUID".split(), "")
+    node.setdefault("status", {})["nodeInfo"] = info | {"bootID": "first"}
+    await stage.scheduler.quarantine(order(node="n2"))
+    node = stage.cluster.nodes["n2"]
+    node["status"]["nodeInfo"]["bootID"] = "second"
+    assert not (await stage.scheduler.nodes())["n2"].in_service
+    node["spec"]["unschedulable"] = False
+    assert (await stage.scheduler.nodes())["n2"].in_service
+
+
 async def test_slurm_fills_an_open_slot_and_no_host_file_names_a_lost_node(tmp_path):
     world = FakeSlurm(tmp_path)
     write_map(tmp_path, make_map("j1", 1, 0, NODES[:3], "7"))

@@ -56,9 +56,10 @@ def lose_gpu(cluster, gpu, seconds=STUCK_SECONDS + 3):
 
 def wait_in_collective(cluster, seconds):
     """Let time pass in which a GPU that all jobs have besides their own spins."""
-    for _ in range(round(seconds)):
-        cluster.signal("gpu_state", node="n1", gpu=4, uuid="GPU-n1-4", data={"util": 100})
-        cluster.run(1)
+    for watts in [120] * round(seconds) + [600]:  # it works again before a further fault
+        data = {"util": 100, "power_w": watts, "power_limit_w": 700}
+        cluster.signal("gpu_state", node="n1", gpu=4, uuid="GPU-n1-4", data=data)
+        cluster.run(1 if watts == 120 else 0)
 
 
 def select(cluster):
@@ -123,8 +124,8 @@ IDLE, SPINS, WORKS = (0, 70), (100, 120), (100, 600)
 
 @pytest.mark.parametrize(
     ("before", "other", "ended"),
-    [(WORKS, SPINS, ["a"]), (WORKS, IDLE, []), (WORKS, WORKS, []), (IDLE, SPINS, [])],
-    ids=["a peer waits", "it copies or saves", "another trial goes on", "it writes its results"],
+    [(WORKS, SPINS, ["a"]), (WORKS, IDLE, []), (WORKS, WORKS, []), (SPINS, SPINS, [])],
+    ids=["a peer waits", "it copies or saves", "another trial goes on", "a small trial goes on"],
 )
 def test_a_plain_job_is_ended_only_if_it_is_stuck(cluster, before, other, ended):
     start(cluster, "a", 2, 1)

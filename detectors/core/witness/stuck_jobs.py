@@ -21,11 +21,14 @@ STUCK_SECONDS: Final = 30.0
 
 
 class _Fault(NamedTuple):
-    """A fault on a job's nodes. `was_idle`: so was one of its GPUs; `is_hit`: it used the part."""
+    """A fault on a job's nodes. `is_hit`: it used the part.
+
+    `was_quiet`: one of its GPUs idled or drew little power already, so that shows no wait.
+    """
 
     t: float
     part: Subject
-    was_idle: bool
+    was_quiet: bool
     is_hit: bool = False
 
 
@@ -49,9 +52,9 @@ class StuckJobs(Rule):
                 faults = self._faults.setdefault(state.key, {})
                 if vote.key not in faults:
                     loads = {load for _, load in self._loads_of(state, vote.t)}
-                    faults[vote.key] = _Fault(vote.t, vote.subject, "idle" in loads)
+                    faults[vote.key] = _Fault(vote.t, vote.subject, bool(loads - {"working"}))
                 known = faults[vote.key]
-                is_spared = known.was_idle or state.key in (vote.details.bystanders or ())
+                is_spared = known.was_quiet or state.key in (vote.details.bystanders or ())
                 if not (known.is_hit or is_spared):
                     faults[vote.key] = known._replace(t=vote.t, is_hit=True)
 
