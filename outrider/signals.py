@@ -834,7 +834,7 @@ class RankWaits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         is_marked, is_between: it is in another phase than training; it is in no step.
         calls: a number that grows whenever a collective begins or ends; None: unknown.
         is_pending: an operation is unfinished. The rest is known if `calls` has not changed.
-        still_s: since one began or ended; `timeout_s`: the least of the unfinished ones.
+        still_s: since one began or ended; `timeout_s`: the longest of the unfinished ones.
         joined: group -> number of its newest collective; `pending`: the oldest of each group.
     """
 

@@ -52,7 +52,7 @@ class JobStalls:
 
     def on_step(self, step_t: float) -> None:
         """Note the time of a node's last step, which may end the stall."""
-        if step_t > self._step_t + SAME_STEP_SECONDS * (self._stall is not None):
+        if step_t > self._step_t + SAME_STEP_SECONDS * bool(self._stall and self._has_stepped):
             if self._has_stepped:
                 self._longest_seconds = max(self._longest_seconds, step_t - self._step_t)
             self.begin(step_t)

@@ -316,7 +316,8 @@ class Launcher:
             pids = {rank.rank: rank.pid for rank in self._ranks.values() if rank.code is None}
             if start and pids and not self._stopping and time.monotonic() > step_t + STALL_SECONDS:
                 sample = await self._stacks.sample(pids)
-                self._link.send(replace(self._make_ping(), stacks=(start.attempt, sample)))
+                if self._last_step_t() == step_t:
+                    self._link.send(replace(self._make_ping(), stacks=(start.attempt, sample)))
 
     # --- what the coordinator asks for ---
 

@@ -93,7 +93,7 @@ def test_a_limit_that_is_no_number_of_seconds_is_refused(text):
 
 
 RANK = """
-import json, os, sys, threading, time, torch, torch.distributed as dist
+import json, os, socket, sys, threading, time, torch, torch.distributed as dist
 from outrider.sdk.watch.rank_waits import WaitReader
 from outrider.sdk.watch.stack_reporter import format_stack
 
@@ -106,7 +106,7 @@ thread.start()
 reader = WaitReader()
 for _ in sys.stdin:
     stack = format_stack(sys._current_frames()[thread.ident])
-    print(json.dumps([*stack.splitlines(), json.dumps(reader.read())]), flush=True)
+    print(json.dumps([*stack.splitlines(), json.dumps(reader.read(thread.ident))]), flush=True)
 os._exit(0)
 """
 
@@ -118,8 +118,9 @@ os._exit(0)
         (("dist.recv(x, 1)", "dist.all_reduce(x)"), "rank 0 in recv, rank 1 in all_reduce [[1]]"),
         (("dist.recv(x, 1)", "dist.irecv(x, 0).wait()"), "2 ranks (0-1) in recv"),
         (("work = dist.irecv(x, 1); time.sleep(999)", "dist.barrier()"), ""),
+        (("work = dist.irecv(x, 1); a, b = socket.socketpair(); a.recv(1)", "dist.barrier()"), ""),
     ],
-    ids=["a receive and a collective", "two receives", "a posted receive"],
+    ids=["a receive and a collective", "two receives", "a posted receive", "and a socket"],
 )
 def test_a_deadlock_is_read_from_the_flight_recorder(tmp_path, calls, found):
     ranks = [
@@ -144,3 +145,12 @@ def test_a_deadlock_is_read_from_the_flight_recorder(tmp_path, calls, found):
         rank.communicate()
     assert known.deadlock(2) == found
     assert {rank.waits.timeout_s for rank in known.ranks.values()} == {1800}
+
+
+def test_a_thread_of_the_script_may_still_make_a_missing_call():
+    script = "import threading, time\nfrom outrider.sdk.watch.rank_waits import _has_own_threads\n"
+    script += "print(_has_own_threads(threading.get_ident()))\n"
+    script += "wait = eval(compile('lambda: (begun.set(), time.sleep(99))', 'train.py', 'eval'))\n"
+    script += "begun = threading.Event(); threading.Thread(target=wait, daemon=True).start()\n"
+    script += "begun.wait(); print(_has_own_threads(threading.get_ident()))"
+    assert subprocess.check_output([sys.executable, "-c", script]).split() == [b"False", b"True"]

@@ -17,6 +17,9 @@ from outrider.signals import DevicesAt, RankWaits, SignalData, StackLocation
 OWN_FRAMES: Final = 2
 FRAME_CHARS_MAX: Final = 120
 _LIBRARY: Final = re.compile(r"/torch/|/outrider/(?:sdk|launcher)/|-packages/|/lib/python3|^<")
+_COMMUNICATION: Final = re.compile(
+    r"/torch/(?:distributed|nn/parallel)/|/torch/_ops|/deepspeed/comm/"
+)
 #: DDP's all-reduce is awaited within the backward pass.
 _BACKWARD: Final = re.compile(r"/torch/autograd/")
 
@@ -59,8 +62,13 @@ def group_by_location(
         if (known := waits.get(rank)) is not None:
             # Compiled and checkpointed code also runs below the compiler's frames.
             activity = "compile" if known.compiles else activity.replace("compile", "compute")
-            if known.is_pending and frames and frames[0][0].function == "wait":
-                activity = activity if is_library(frames[0][0]) else "collective"  # `Work.wait`
+            if frames and not _COMMUNICATION.search(frames[0][0].file):
+                # Others' names prove nothing. `Work.wait` has no frame, and takes its caller's.
+                call = frames[0][0]
+                awaits_work = known.is_pending and call.function == "wait" and not is_library(call)
+                activity = (
+                    "collective" if awaits_work else activity.replace("collective", "unknown")
+                )
         ranks[activity, _shown(frames)].append(rank)
     return [
         StackLocation(ranks=tuple(group), activity=activity, frames=shown)

@@ -155,7 +155,9 @@ class Stall:
                 joined[group][newest] += 1
             for call in rank.waits.pending:
                 ops[call.group, call.number, call.size].add(call.op)
-            callers[rank.waits.pending[0].op].append(number)
+            call = rank.waits.pending[0]
+            name = "".join(call.group.split()[1:2])
+            callers[call.op + f" of group {name}" * (name != "0")].append(number)
         for (group, number, members), names in ops.items():
             if number:
                 count = sum(count for newest, count in joined[group].items() if newest >= number)

@@ -8,6 +8,8 @@ import json
 import re
 import sys
 import time
+import traceback
+from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
@@ -15,6 +17,12 @@ from typing import Any, Final
 CALLS_MAX: Final = 16
 #: Collectives to which all ranks must bring the same sizes.
 _EQUAL_SIZES: Final = ("all_reduce", "broadcast")
+_LIBRARIES: Final = (
+    "<",
+    sys.prefix + "/lib",
+    sys.base_prefix + "/lib",
+    f"{Path(__file__).parents[2]}/",
+)
 _TRANSFER: Final = re.compile(r"(send|recv) (\d+)(?:->|<-)(\d+)")
 
 
@@ -24,7 +32,7 @@ class WaitReader:
     def __init__(self) -> None:
         self._calls: int | None = None
 
-    def read(self) -> dict[str, Any]:
+    def read(self, training_thread: int) -> dict[str, Any]:
         """Return what is known now."""
         found: dict[str, Any] = {}
         if frames := sys.modules.get("torch._dynamo.convert_frame"):
@@ -40,7 +48,19 @@ class WaitReader:
         found |= {"calls": calls, "is_pending": bool(pending)}
         if pending and is_still:  # the whole record takes tens of milliseconds
             found |= _pending_calls(_dumps(only_active=False))
+            if _has_own_threads(training_thread):  # one of them may still make the missing call
+                found.pop("pending", None)
         return found
+
+
+def _has_own_threads(training_thread: int) -> bool:
+    """Return whether another thread runs the script's own code."""
+    return any(
+        not frame.f_code.co_filename.startswith(_LIBRARIES)
+        for thread, top in sys._current_frames().items()
+        if thread != training_thread
+        for frame, _ in traceback.walk_stack(top)
+    )
 
 
 def _dumps(*, only_active: bool) -> list[Any]:
@@ -84,7 +104,8 @@ def _pending_calls(dumps: list[Any]) -> dict[str, Any]:
                 timeouts.append(entry["timeout_ms"] / 1000)
     if not pending:
         return {}
-    found = {"still_s": round(time.time() - max(times) / 1e9, 1), "timeout_s": min(timeouts)}
+    # The longest time-out: gloo counts that of a posted receive only once it is waited for.
+    found = {"still_s": round(time.time() - max(times) / 1e9, 1), "timeout_s": max(timeouts)}
     if max(len(joined), len(pending)) > CALLS_MAX:
         return found
     return found | {"joined": joined, "pending": list(pending.values())}

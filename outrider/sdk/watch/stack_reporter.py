@@ -78,7 +78,7 @@ class StackReporter:
             with contextlib.suppress(BlockingIOError):
                 connection.send(text.encode("utf-8", "replace"))
                 with contextlib.suppress(Exception):  # another version of torch
-                    connection.send(json.dumps(waits.read()).encode() + b"\n")
+                    connection.send(json.dumps(waits.read(self.training_thread)).encode() + b"\n")
                 timer = sys.modules.get("outrider.sdk.watch.compute_timer")
                 if timer and (position := timer.device_position()) is not None:
                     connection.send(position.line().encode())
