@@ -161,7 +161,7 @@ class KubeNodes:
                 FENCE: str(order.fence),
                 INCIDENT: str(order.incident),
                 REASON: reason_text(order),
-                BOOT: _boot_id(node),
+                BOOT: annotations.get(BOOT) or _boot_id(node),
             }
             if FENCE not in annotations and node["spec"].get("unschedulable"):
                 new_annotations[CORDONED] = "true"

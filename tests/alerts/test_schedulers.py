@@ -942,6 +942,8 @@ async def test_an_uncordon_after_a_new_boot_returns_a_node(stage: Stage) -> None
     await stage.scheduler.quarantine(order(node="n2"))
     node = stage.cluster.nodes["n2"]
     node["status"]["nodeInfo"]["bootID"] = "second"
+    await stage.scheduler.quarantine(order(node="n2", fence=99))  # for the boot itself
+    node = stage.cluster.nodes["n2"]
     assert not (await stage.scheduler.nodes())["n2"].in_service
     node["spec"]["unschedulable"] = False
     assert (await stage.scheduler.nodes())["n2"].in_service
