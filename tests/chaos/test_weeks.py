@@ -330,7 +330,7 @@ PUT_BACK_AMONG_OTHERS = [
     (list_all_jobs_before_a_drain, "a broken node is never offered", 1349),
     (take_a_prologs_hold_for_a_persons, "trains again", 5155),
     (take_a_drained_node_for_broken, "every page is true", 15477),
-    (know_one_job_of_each_name, "a job that is down is paged", 155),
+    (know_one_job_of_each_name, "a job that is down is somebody's turn", 150),
     (ignore_a_lower_job_id, "a job that is down is paged", 132),
     (count_every_restart_as_a_removal, "a broken node is never offered", 12339),
     (count_reserved_nodes_as_taken, "needs no person", 902),

@@ -33,6 +33,7 @@ from detectors.witness.status.metrics import (
     heartbeat_ages,
     job_state,
     open_incidents,
+    totals,
 )
 from detectors.witness.status.node_states import NodeStates
 from detectors.witness.status.recent_state import RecentState
@@ -231,6 +232,7 @@ def witness_page() -> Metrics:
         yield from open_incidents(records, FLEET)
         states = NodeStates(FLEET, records.values(), state, recent.heard, recent.now())
         yield from fleet_state(FLEET, states, state, 1.0)
+        yield from totals(jobs.values(), ())
         yield from job_state(jobs, recent, records)
         yield from heartbeat_ages(recent)
 
