@@ -103,12 +103,10 @@ CREATE INDEX IF NOT EXISTS outbox_unreported ON outbox (decision_id, state, dead
   WHERE told = 0;
 CREATE INDEX IF NOT EXISTS votes_until ON votes (until);
 CREATE INDEX IF NOT EXISTS outbox_decision ON outbox (decision_id);
-CREATE INDEX IF NOT EXISTS outbox_incident ON outbox (incident);
 CREATE TABLE IF NOT EXISTS orders (number INTEGER PRIMARY KEY AUTOINCREMENT, node TEXT NOT NULL,
   id TEXT NOT NULL, kind TEXT NOT NULL, body BLOB NOT NULL, until REAL, UNIQUE (node, id));
 CREATE TABLE IF NOT EXISTS controls (number INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL,
   key TEXT NOT NULL, body BLOB NOT NULL, until REAL, seconds REAL, UNIQUE (kind, key));
-CREATE INDEX IF NOT EXISTS controls_until ON controls (until);
 CREATE TABLE IF NOT EXISTS audit (seq INTEGER PRIMARY KEY AUTOINCREMENT, incident TEXT,
   body BLOB NOT NULL);
 CREATE INDEX IF NOT EXISTS audit_incident ON audit (incident);
@@ -154,6 +152,9 @@ def prepare(database: sqlite3.Connection) -> float:
             database.execute(
                 "INSERT INTO meta VALUES ('version', ?), ('fence', '0')", (str(VERSION),)
             )
+            # Only in a new file: running processes take a changed schema for a restored backup.
+            database.execute("CREATE INDEX outbox_incident ON outbox (incident)")
+            database.execute("CREATE INDEX controls_until ON controls (until)")
         elif version != str(VERSION):
             raise sqlite3.DatabaseError(
                 f"it is a ledger of version {version}, this program writes version {VERSION}"
