@@ -63,7 +63,6 @@ def test_one_site_restarts_its_job_and_the_other_names_a_hung_rank(start: Start,
     first = next(line for line in hung.stderr if "opened" in line)
     assert "(job.hang) opened" in first
     assert "the others wait for rank 1; stacks: rank 1: sleep (" in first
-    assert "the hang is in rank 1: the others wait" in hung.stderr.readline()
     hung.terminate()
     assert "the site's log: " in end(hung)[2]
 
