@@ -319,6 +319,7 @@ class Run:
         failed = self._progress.failure is not None
         self._progress.end_run(time.monotonic_ns())
         self._steps.close()
+        self._parts.training.unsaved.release()
         self._parts.redundancy.close()
         finished = (finished or self._ran_to_end) and not failed
         if self._folder is not None:

@@ -36,7 +36,9 @@ class TensorSample:
         can_be_summed = flat.element_size() > 1 if is_float else flat.numel() <= _WIDENED_VALUES_MAX
         if can_be_summed and flat.numel() > parts[0].numel():
             parts.append(flat.sum().reshape(1))
-        self._parts = [part.to("cpu", non_blocking=True) for part in parts]
+        # Pinning the copy opens a context on the current device, which a script need not set.
+        with torch.accelerator.device_index(None if local.is_cpu else local.device.index):
+            self._parts = [part.to("cpu", non_blocking=True) for part in parts]
         self._copied = None
         if not local.is_cpu:
             device = torch.get_device_module(local.device)

@@ -107,6 +107,10 @@ class UnsavedState:
             if self._gaps_left > len(self._gaps):
                 self._at_step_end = self._read_attached()
 
+    def release(self) -> None:
+        """Free the samples, which are in pinned memory."""
+        self._at_step_end, self._gaps, self._watched = None, [], []
+
     def check(self, steps_done: int, *, is_training: bool, searches: bool) -> None:
         """Compare what is due as a step begins; `searches`: also unattached objects."""
         self._steps_done = steps_done
