@@ -2,6 +2,7 @@
 
 from typing import Any, Final
 
+from outrider.sdk.devices.cuda_driver import driver_of
 from outrider.sdk.state.frozen import tensor_bytes
 from outrider.sdk.state.sharding import is_sharded
 
@@ -40,6 +41,7 @@ class TensorSample:
         with torch.accelerator.device_index(None if local.is_cpu else local.device.index):
             self._parts = [part.to("cpu", non_blocking=True) for part in parts]
         self._copied = None
+        self._driver = driver_of(local.device)
         if not local.is_cpu:
             device = torch.get_device_module(local.device)
             self._copied = device.Event()
@@ -48,7 +50,10 @@ class TensorSample:
     @property
     def is_ready(self) -> bool:
         """Whether the values have arrived in the host's memory."""
-        return self._copied is None or bool(self._copied.query())
+        if self._copied is None:
+            return True
+        answer = self._driver.has_passed(self._copied) if self._driver else None
+        return bool(self._copied.query()) if answer is None else answer
 
     def values(self) -> bytes:
         """Return the values, once they are ready."""
