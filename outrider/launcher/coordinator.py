@@ -233,7 +233,7 @@ class Coordinator:
         if self.phase is Phase.RUNNING:
             if loss := self._members.first_loss(self.layout, now):
                 self._fail(loss, 1, now)
-            if self._failure is None:
+            if self._failure is None and self._stalls.is_stalled(now):
                 self._check_stall(now)
             if self._failure is None:
                 self._placement.name_bad_nodes(now - self._phase_start_t)

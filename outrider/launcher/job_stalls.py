@@ -73,11 +73,14 @@ class JobStalls:
             return ""
         return f"{name_ranks(ranks)} in {' < '.join(self._stall.ranks[ranks[0]].place.frames)}"
 
+    def is_stalled(self, now: float) -> bool:
+        """Return whether ranks have lately answered that they make no steps."""
+        return self._stall is not None and now <= self._heard_t + FRESH_SECONDS
+
     def reached_limit(self, size: int, now: float, *, site_acts: bool) -> HangLimit | None:
-        """Log a long stall once; return its limit if the job is to be ended now."""
+        """Log a long stall once; return its limit if the job is to be ended. Needs `is_stalled`."""
         stall = self._stall
-        if stall is None or now > self._heard_t + FRESH_SECONDS:
-            return None
+        assert stall is not None
         if self._is_news:
             self._is_news = False
             is_marked = any(rank.waits.is_marked for rank in stall.ranks.values())

@@ -4,8 +4,6 @@ import asyncio
 import contextlib
 import os
 import signal
-import socket
-import struct
 from collections.abc import Mapping
 from pathlib import Path
 from secrets import token_hex
@@ -14,6 +12,7 @@ from typing import Final
 import msgspec
 
 from outrider.base.redaction import redact, secret_values
+from outrider.base.system.safe_paths import peer_of
 from outrider.launcher.rank_process import STACK_SIGNAL
 from outrider.parsers.dumps.stack_locations import stacks_data
 from outrider.protocol.local_socket.rank import StackRequest, encode
@@ -23,7 +22,6 @@ from outrider.signals import StacksPayload
 ANSWER_SECONDS: Final = 1.5
 SIGNAL_SECONDS: Final = 0.5
 LINES_MAX: Final = 110
-_CREDENTIALS: Final = struct.Struct("3i")
 _USES: Final = {"T": "stopped", "t": "traced"}
 
 
@@ -51,9 +49,7 @@ class RankStacks:
             self._server.close_clients()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer = writer.get_extra_info("socket")
-        option = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        pid, uid, _ = _CREDENTIALS.unpack(option)
+        pid, uid = peer_of(writer.get_extra_info("socket"))
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):
             if uid == os.getuid():
                 lines: list[str] = []

@@ -91,6 +91,13 @@ def set_aside_foreign(path: Path) -> None:
             os.rename(path.name, aside, src_dir_fd=folder, dst_dir_fd=folder)
 
 
+def peer_of(connection: socket.socket) -> tuple[int, int]:
+    """Return the process and the user at the other end of a Unix socket."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid, uid, _ = _CREDENTIALS.unpack(credentials)
+    return pid, uid
+
+
 def check_listener(connection: socket.socket) -> None:
     """Refuse an agent of another user.
 
@@ -100,8 +107,7 @@ def check_listener(connection: socket.socket) -> None:
     Raises:
         OSError: the listener belongs neither to root nor to this process's user.
     """
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, uid, _ = _CREDENTIALS.unpack(credentials)
+    _, uid = peer_of(connection)
     if uid in (0, os.getuid()):
         return
     # In a container with its own user namespace the node's root appears as the overflow user.
