@@ -151,6 +151,8 @@ class SlurmScheduler:
         self._partitions: dict[str, tuple[str, ...]] = {}
         #: Id of a job with a record -> the nodes that any list has shown for it.
         self._listed_nodes: dict[str, set[str]] = {}
+        #: Job -> when a list first showed it running, seconds since 1970.
+        self._first_runs: dict[int, float] = {}
         self._sleep = sleep
         self._clock = clock
         self._folder = Path(target.rank_map_dir)
@@ -206,6 +208,11 @@ class SlurmScheduler:
         self, known: Collection[str], fleet: Collection[str]
     ) -> dict[str, ListedJob]:
         jobs = await self._polls.allocations()
+        self._first_runs = {
+            job.job_id: self._first_runs.get(job.job_id) or time.time()
+            for job in jobs
+            if job.state == "running" or job.job_id in self._first_runs
+        }
         if not self._partitions and not all(job.nodes for job in jobs):
             await self.nodes()
         partitions = {name for node in fleet for name in self._partitions.get(node, ())}
@@ -384,7 +391,9 @@ class SlurmScheduler:
             return None
         decided_wall = order.decided.timestamp() if isinstance(order, TimedOrder) else time.time()
         others = await self._api.jobs_of(job.user)
-        number = find_successor(job, others, decided_wall, is_held=requeue.has_held)
+        number = find_successor(
+            job, others, decided_wall, self._first_runs, is_held=requeue.has_held
+        )
         if number is None:
             return None
         if requeue.has_held:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Mapping
+from math import inf
 from typing import Final
 
 from alerts.schedulers.slurm_api import QueuedJob, SlurmJob
@@ -11,7 +12,12 @@ RESUBMIT_SECONDS: Final = 10.0
 
 
 def find_successor(
-    job: SlurmJob, others: Iterable[QueuedJob], decided_wall: float, *, is_held: bool = False
+    job: SlurmJob,
+    others: Iterable[QueuedJob],
+    decided_wall: float,
+    first_runs: Mapping[int, float],
+    *,
+    is_held: bool = False,
 ) -> int | None:
     """Return the id of a job of the same user that continues one since its fault.
 
@@ -19,8 +25,9 @@ def find_successor(
     One that still waits also waits for a job that is requeued. But if the job's script has
     submitted it, the next attempt would submit a second one.
 
-    A requeue resets those times, so a failed job yields to any requeued one of its name and folder.
-    Of several that Outrider has just requeued (`is_held`), the newest goes on.
+    A requeue resets those times. So a failed job yields to a requeued one that may depend on it,
+    unless that has run before the fault (`first_runs`: when each job was first seen running). Of
+    several that Outrider has just requeued (`is_held`), the newest goes on.
     """
     fault_wall = min(decided_wall, job.failed_wall or decided_wall) - RESUBMIT_SECONDS
     for other in others:
@@ -29,7 +36,14 @@ def find_successor(
             continue
         is_alike = (other.name, other.folder) == (job.name, job.folder)
         if other.restarts:
-            if is_alike and job.failed_wall and not (is_held and other.job_id < job.job_id):
+            is_newer = other.job_id > job.job_id
+            has_run = first_runs.get(other.job_id, inf) < fault_wall
+            if other.name == job.name:  # singletons take turns, in any order, at each requeue
+                was_beside = has_run and other.restarts == 1 and other.submit_wall >= fault_wall
+                may_follow = not was_beside and (is_newer or not is_held)
+            else:
+                may_follow = is_newer and not has_run and other.submit_wall >= job.failed_wall
+            if job.failed_wall and may_follow:
                 return other.job_id
             continue
         was_released = other.submit_wall < job.failed_wall <= other.eligible_wall

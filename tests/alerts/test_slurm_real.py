@@ -703,7 +703,7 @@ def state_of(slurm: SlurmCluster, job: int) -> str:
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("way", ["afterany", "singleton", "trap"])
+@pytest.mark.parametrize("way", ["afterany", "singleton", "trap", "requeued"])
 async def test_a_job_is_not_requeued_beside_its_successor(
     slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path, way: str
 ) -> None:
@@ -714,17 +714,24 @@ async def test_a_job_is_not_requeued_beside_its_successor(
     try:
         await until((tmp_path / "ready").exists)
         if way != "trap":
-            dependency = f"afterany:{job}" if way == "afterany" else way
-            other = slurm.sbatch(*submit, f"--dependency={dependency}", "--wrap=sleep 300")
+            dependency = way if way == "singleton" else f"afterany:{job}"
+            own = ["--job-name=evaluate", "--chdir=/"] * (way == "requeued")
+            other = slurm.sbatch(
+                *submit, *own, f"--dependency={dependency}", "-o/dev/null", "--wrap=sleep 300"
+            )
         await asyncio.sleep(1.1)  # Slurm's times are whole seconds
         if way != "trap":
             (tmp_path / "fail").touch()
             await until(lambda: state_of(slurm, other) == "RUNNING")
+        if way == "requeued":
+            slurm.scontrol("requeue", str(other))
+            await until(lambda: state_of(slurm, other) == "PENDING")
         done = await scheduler.restart(order(5, job="link", launch=str(job), attempt=1))
         assert (done.status, done.detail.reason_code) == ("job_over", "has_successor")
         assert state_of(slurm, job) == ("CANCELLED" if way == "trap" else "FAILED")
     finally:
         slurm.call("scancel", "--name=link")
+        slurm.call("scancel", "--name=evaluate")
         await until(lambda: slurm.are_idle(len(slurm.nodes)))
 
 

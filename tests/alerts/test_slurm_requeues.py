@@ -38,19 +38,41 @@ def test_gres_indices_are_read_from_lines_and_from_json():
         pytest.param(0.0, {"submit_wall": 499.0, "folder": "/v"}, False, id="another folder"),
         pytest.param(0.0, {"submit_wall": 499.0, "restarts": 1}, False, id="requeued with it"),
         pytest.param(500.0, {"restarts": 1}, True, id="a link that was requeued since"),
-        pytest.param(500.0, {"restarts": 1, "name": "eval"}, False, id="another requeued job"),
+        pytest.param(500.0, {"restarts": 1, "name": "eval"}, False, id="requeued before"),
         pytest.param(500.0, {"eligible_wall": 500.0, "array_id": 5}, False, id="its array"),
     ],
 )
 def test_a_successor_was_released_or_submitted_by_the_jobs_end(failed_wall, changes, is_successor):
     job = replace(JOB, failed_wall=failed_wall, array_task="5_2")
-    assert (find_successor(job, [replace(OTHER, **changes)], 501.0) == 8) == is_successor
+    assert (find_successor(job, [replace(OTHER, **changes)], 501.0, {}) == 8) == is_successor
 
 
 @pytest.mark.parametrize(("other", "successor"), [(6, None), (8, 8)])
 def test_of_failed_jobs_that_are_requeued_together_the_newest_goes_on(other, successor):
     held = [replace(OTHER, job_id=other, restarts=1)]
-    assert find_successor(replace(JOB, failed_wall=500.0), held, 501.0, is_held=True) == successor
+    job = replace(JOB, failed_wall=500.0)
+    assert find_successor(job, held, 501.0, {}, is_held=True) == successor
+
+
+@pytest.mark.parametrize(
+    ("changes", "first_run", "is_successor"),
+    [
+        pytest.param({"name": "eval", "folder": "/v"}, None, True, id="never seen running"),
+        pytest.param({"name": "eval"}, 502.0, True, id="began after the failure"),
+        pytest.param({"name": "eval", "restarts": 3}, 200.0, False, id="ran before it"),
+        pytest.param({"name": "eval", "job_id": 6}, None, False, id="too old to depend on it"),
+        pytest.param({}, 200.0, False, id="a trial of its sweep"),
+        pytest.param({"restarts": 2}, 60.0, True, id="a singleton whose turn came again"),
+        pytest.param({"folder": "/v", "job_id": 6}, None, True, id="an older singleton"),
+    ],
+)
+def test_a_failed_job_yields_to_a_requeued_one_that_may_depend_on_it(
+    changes, first_run, is_successor
+):
+    other = replace(replace(OTHER, restarts=1, submit_wall=505.0), **changes)
+    first_runs = {other.job_id: first_run} if first_run else {}
+    found = find_successor(replace(JOB, failed_wall=500.0), [other], 510.0, first_runs)
+    assert found == (other.job_id if is_successor else None)
 
 
 @pytest.mark.parametrize(
