@@ -79,6 +79,7 @@ class Recording:
         self._lines: dict[float, tuple[Signal, EvidenceLine]] = {}
         #: Lines of each code of each device, where the caller left some of them out.
         self.code_lines: Mapping[CodeKey, int] = {}
+        self.lines_max = LINES_MAX
         self._t = 0.0
         self._clock = 0.0
         self._offset = 0.0
@@ -96,7 +97,7 @@ class Recording:
         self._clock = signal.t
         self._t = max(signal.t + self._offset, self._t + 1e-6)
         if line is not None:
-            if len(self._lines) >= LINES_MAX:
+            if len(self._lines) >= self.lines_max:
                 del self._lines[next(iter(self._lines))]
             self._lines[self._t] = (signal, line)
         elsewhere = signal.job or (signal.switch and signal.kind != "sxid")
@@ -132,6 +133,16 @@ class Recording:
             for change in self._changes.values()
         ]
         return merge_by_device([self._finding(change) for change in changes if is_finding(change)])
+
+    def blamed_lines(self) -> set[EvidenceLine]:
+        """Return the lines that still count against a node. Call it after `findings`."""
+        standing = (
+            change
+            for change in self._changes.values()
+            if change.subject.node and (change.event == "confirmed" or change.details.merged_into)
+        )
+        pieces = (piece for change in standing for piece in self._pieces(change))
+        return {self._lines[piece.t][1] for piece in pieces if piece.t in self._lines}
 
     def _keep(self, decisions: Iterable[IncidentChange | Action]) -> None:
         for decision in decisions:

@@ -117,6 +117,8 @@ class KnownMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             With the form `last_words`, it is for a first exception that reports a lost worker.
         is_wrapper: it passes on the exception of a worker or a rank, which is printed below it.
         is_state: a tool describes its machine. Job scripts print that too, so it ends no job.
+        field: the line quotes a GPU's record, so the rules for that judge it. This is the field
+            of `nvidia-smi -q` that it stands for, unless it has a name and a value of its own.
         is_of_device: a GPU or a disk gives it, so no exception of the same rank explains it.
         is_of_all_ranks: they agree on it and raise it together, so no other node would help.
     """
@@ -136,6 +138,7 @@ class KnownMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     is_catch_all: bool = False
     is_wrapper: bool = False
     is_state: bool = False
+    field: str = ""
     is_of_device: bool = False
     is_of_all_ranks: bool = False
     fault: str = ""

@@ -1,10 +1,15 @@
 """An NVLink domain has one incident for one fault, and a job's spare comes from its own domain."""
 
+import json
 import random
 
 import pytest
+from click.testing import CliRunner
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from detectors.core.cluster.nvlink_domains import NvlinkDomains
+from detectors.inspect.command import inspect
 from drills.harness.core_cluster import Cluster
 from outrider.config.policy import Policy
 from outrider.model.fleet import Fleet, Job, Node
@@ -32,9 +37,9 @@ def make_cluster(source="nvml", spares=("far", "near")):
     return cluster
 
 
-def log(cluster, node, line):
+def log(cluster, node, line, **data):
     text = f"NVRM: Xid (PCI:0008:01:00): {line[0]}, {line[1]}"
-    cluster.signal("xid", node=node, gpu=0, value=line[0], text=text)
+    cluster.signal("xid", node=node, gpu=0, value=line[0], text=text, data=data)
 
 
 def end_ranks(cluster):
@@ -71,6 +76,59 @@ def test_only_a_node_with_a_failed_link_of_its_own_leaves_service(failed, seed):
     assert removed(cluster) == set(failed if has_culprit else ())
     assert confirmed(cluster) == [("gpu.nvlink", "link" if has_culprit else "switch")]
     assert len(ordered(cluster, "restart")) == 1
+
+
+@pytest.mark.parametrize("seconds", [5, 45, 200])
+@pytest.mark.parametrize("peers", [["n1"], ["n1", "n2", "n4"]])
+@pytest.mark.parametrize("late", ["n1", "n3"])
+def test_lines_that_arrive_late_leave_one_incident_and_one_node_out(late, peers, seconds):
+    cluster = make_cluster()
+    lines = {"n3": [LINK_DOWN, RESET]} | {node: [LOST_PACKETS, TEARDOWN, RESET] for node in peers}
+    written = cluster.now
+    for node in sorted(lines, key=lambda node: node == late):
+        cluster.run(seconds * (node == late))
+        for line in lines[node]:
+            log(cluster, node, line, observed_s=written)
+    cluster.signal("gpu_state", node="n3", gpu=0, data={"recovery_action": 1})
+    cluster.run(120)
+    released = {action.target.node for action in ordered(cluster, "release")}
+    assert removed(cluster) - released == {"n3"}
+    assert [found.subject.node for found in cluster.council.open.values()] == ["n3"]
+
+
+ECHOES = [[LOST_PACKETS, *rest] for rest in ([TEARDOWN], [POISON], [TEARDOWN, RESET])]
+
+
+@settings(max_examples=40)
+@given(
+    st.permutations(RACK),
+    st.lists(st.sampled_from([[LINK_DOWN], [LINK_DOWN, RESET], *ECHOES]), min_size=2, max_size=6),
+)
+def test_inspect_takes_out_the_nodes_that_a_live_site_does(nodes, reports):
+    cluster = make_cluster()
+    rows = []
+    for second, (node, lines) in enumerate(zip(nodes, reports, strict=False)):
+        for code, text in lines:
+            log(cluster, node, (code, text))
+            when = f"2026-10-02T03:01:42.{second}00+00:00"
+            rows.append(f"{when} {node} kernel: NVRM: Xid (PCI:0008:01:00): {code}, {text}\n")
+        cluster.run(0.1)
+    end_ranks(cluster)
+    done = CliRunner().invoke(inspect, ["--json", "-"], input="".join(rows), standalone_mode=False)
+    found = [json.loads(line) for line in done.stdout.splitlines()]
+    taken = {each["subject"]["node"] for each in found if each["response"] in ("drain", "restart")}
+    assert taken == removed(cluster)
+    assert sorted((each["fault"], each["culprit"]) for each in found) == sorted(confirmed(cluster))
+
+
+def test_an_old_line_closes_no_node_whose_gpu_was_reset_since():
+    cluster = make_cluster()
+    written = cluster.now
+    cluster.run(200)
+    log(cluster, "n3", LINK_DOWN, observed_s=written)
+    cluster.signal("gpu_state", node="n3", gpu=0, data={"recovery_action": 0})
+    cluster.run(120)
+    assert not removed(cluster)
 
 
 def test_a_gpu_that_alone_needs_a_reset_after_lost_packets_is_named():

@@ -36,7 +36,8 @@ from detectors.inspect.kernel.program_xids import as_seen_in_file, stopped_progr
 from detectors.inspect.kernel.unknown_lines import is_excerpt
 from detectors.inspect.kernel.unused_links import lines_without_bridge, without_unused_ports
 from detectors.inspect.kernel.warning_signs import as_unresolved_warnings
-from detectors.inspect.signal_replay import CodeKey, Recording, code_key
+from detectors.inspect.reports.gpu_readings import quoted_findings
+from detectors.inspect.signal_replay import UNNAMED_NODE, CodeKey, Recording, code_key
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook, CodeMeaning, read_code
 from outrider.parsers.kernel.kernel_log import (
@@ -252,8 +253,12 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
         for name, machine in machines.items()
         for found in _analyze_machine(alone or full_names.get(name or "", name), machine, context)
     ]
-    signals = (pair for machine in machines.values() for pair in machine.signals)
-    xids = {line: signal for signal, line in signals if signal.kind == "xid"}
+    xids = {
+        line: msgspec.structs.replace(signal, node=full_names.get(name or "", name) or UNNAMED_NODE)
+        for name, machine in machines.items()
+        for signal, line in machine.signals
+        if signal.kind == "xid"
+    }
     found = without_secondary_errors(found, xids, context)
     return FileBatch("kmsg", sources, found, unread=[unread], understood=understood, forms=forms)
 
@@ -422,6 +427,7 @@ def _replayed(
     for pci in dict.fromkeys(with_xid + sorted(machine.gpus)):
         # A GPU's bus address may occur before the first line that shows that it is a GPU's.
         recording.add(Signal(t=first, kind="kernel", pci=pci, data={"event": "gpu_identity"}))
+    quotes: SignalLines = []
     others = 0  # lines before a boot that are not about GPUs
     for signal, line in without_unused_ports(signals):
         event = signal.data.get("event")
@@ -429,13 +435,15 @@ def _replayed(
             # Not the first line of `dmesg`: a journal has earlier boots before it.
             data = {**signal.data, "boot": f"line {line.line}"}
             recording.add(msgspec.structs.replace(signal, data=data), line)
+        elif event == "message" and _quotes_field(signal, context):
+            quotes.append((signal, line))
         elif event == "oom" and "pid" in signal.data:
             rank = context.rank_of_process(signal.data["pid"])
             recording.add(msgspec.structs.replace(signal, rank=rank), line)
         else:
             recording.add(signal, line)
         others += signal.kind not in ("xid", "sxid")
-    found = recording.findings()
+    found = [*recording.findings(), *quoted_findings(node, quotes, context)]
     shown = {line for candidate in found for line in candidate.evidence}
     codes = [
         signal for signal in signals if signal[0].kind in ("xid", "sxid") and signal[1] not in shown
@@ -443,6 +451,12 @@ def _replayed(
     return found + _counted(
         node, codes, context, is_alone=not any(candidate.xids for candidate in found)
     )
+
+
+def _quotes_field(signal: Signal, context: Context) -> bool:
+    """Return whether the rules for GPUs judge a line. A site's own response comes first."""
+    entry = context.messages.named(signal.data["name"])
+    return entry is not None and bool(entry.field) and entry.response is None
 
 
 def _counted(

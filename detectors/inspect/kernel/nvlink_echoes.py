@@ -1,94 +1,82 @@
-"""Join the NVLink errors that one fault causes in several machines' kernel logs.
+"""Replay the Xids of several machines' kernel logs together, as a witness would get them.
 
-A live witness does this in `NvlinkErrors`. A log's machines are replayed one by one, because each
-has its own clock; here the timestamps of the log's collector are compared.
+A log's machines are first replayed one by one, because each has its own clock. That cannot tell
+an NVLink error from its echo; here the timestamps of the log's collector order the lines.
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Final
 
-from detectors.core.rules.gpus.nvlink_errors import (
-    ECHO_SECONDS,
-    FABRIC_NODES,
-    NVLINK5_XIDS,
-    fabric_text,
-    is_own_error,
-)
+import msgspec
+
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EVIDENCE_MAX, EvidenceLine, Finding
-from outrider.catalogue.codes import CodeBook, read_code
+from detectors.inspect.findings import EvidenceLine, Finding
+from detectors.inspect.signal_replay import Recording
 from outrider.parsers.text.prefixes import stamp
-from outrider.signals import Signal, Subject
+from outrider.signals import Signal
 
 #: Syslog's day and time after a month in any language.
 _DAY_AND_TIME: Final = re.compile(r" (\d\d?) (\d\d):(\d\d):(\d\d)\b")
-
-
-class _Report(NamedTuple):
-    """A finding of one machine. `has_failed`: its own link; `is_cause`: that, or its GPU."""
-
-    t: float
-    position: int
-    node: str
-    has_failed: bool
-    is_cause: bool
+_MAY_BE_ECHOES: Final = ("gpu.nvlink", "gpu.ecc_contained", "node.fabric")
+_UNNAMED_DOMAIN: Final = "(these machines)"
 
 
 def without_secondary_errors(
-    found: Sequence[Finding], signals: Mapping[EvidenceLine, Signal], context: Context
+    found: Sequence[Finding], xids: Mapping[EvidenceLine, Signal], context: Context
 ) -> list[Finding]:
     """Return the findings with one for each fault of an NVLink domain.
 
     Args:
-        signals: the signal of each line that reports an Xid.
+        xids: the signal of each line that reports an Xid, with its machine.
     """
-    codes = CodeBook(context.overrides)
-    reports = (_report(index, each, signals, codes) for index, each in enumerate(found))
-    bursts: list[list[_Report]] = []
-    newest: dict[str | None, list[_Report]] = {}
-    for report in sorted(filter(None, reports)):
-        domain = context.nvlink_domains.get(report.node)
-        if domain not in newest or report.t - newest[domain][-1].t > ECHO_SECONDS:
-            newest[domain] = []
-            bursts.append(newest[domain])
-        newest[domain].append(report)
+    if not any(each.fault in ("gpu.nvlink", "node.fabric") for each in found):
+        return list(found)
+    times = {line: t for line in xids if (t := _seconds(line.text)) is not None}
+    dated = {
+        index: times[each.evidence[0]]
+        for index, each in enumerate(found)
+        if each.needs_operator and each.evidence and each.evidence[0] in times
+        if each.fault in (*_MAY_BE_ECHOES, "gpu.fallen_off_bus")
+    }
+    nodes = {str(xids[found[index].evidence[0]].node) for index in dated}
+    if len(nodes) < 2:
+        return list(found)
+    domains = dict.fromkeys(nodes, _UNNAMED_DOMAIN) | dict(context.nvlink_domains)
+    recording = Recording(sorted(nodes), replace(context, nvlink_domains=domains))
+    recording.lines_max = len(times)
+    for line in sorted(times, key=times.__getitem__):
+        if xids[line].node in nodes:
+            recording.add(msgspec.structs.replace(xids[line], t=times[line]), line)
+    fabrics = [each for each in recording.findings() if each.culprit == "switch"]
+    blamed = recording.blamed_lines()
     kept: dict[int, Finding] = dict(enumerate(found))
-    for burst in bursts:
-        if len(nodes := {report.node for report in burst}) < 2:
-            continue
-        failed = {report.node for report in burst if report.has_failed}
-        causes = [report for report in burst if report.is_cause]
-        if causes and len(failed) < FABRIC_NODES:
-            echoes = {
-                report.node: kept.pop(report.position) for report in burst if not report.is_cause
-            }
-            if others := len(echoes.keys() - {report.node for report in causes}):
-                kept[causes[0].position] = _with_echoes(kept[causes[0].position], others)
-        elif parts := [report for report in burst if report.has_failed or not report.is_cause]:
-            joined = [kept.pop(report.position) for report in parts]
-            is_of_imex = all(part.fault == "node.fabric" for part in joined)
-            text = f"On {len(nodes)} nodes {joined[0].explanation}"
-            text = text if is_of_imex else fabric_text(failed, nodes)
-            kept[parts[0].position] = _of_fabric(joined, text)
+    echoes = {
+        index: kept.pop(index)
+        for index in dated
+        if found[index].fault in _MAY_BE_ECHOES and blamed.isdisjoint(found[index].evidence)
+    }
+    causes = {index: t for index, t in dated.items() if index in kept}
+    for fabric in fabrics:
+        hit = {xids[line].node for line in fabric.evidence}
+        parts = (at for at, echo in echoes.items() if at not in kept and echo.subject.node in hit)
+        if (index := next(parts, None)) is not None:
+            is_unnamed = fabric.subject.rack == _UNNAMED_DOMAIN
+            subject = fabric.subject.without("rack") if is_unnamed else fabric.subject
+            kept[index] = replace(fabric, subject=subject, xids=())
+            causes[index] = dated[index]
+    if not causes:
+        return list(found)
+    followers = defaultdict(set)
+    for index, echo in echoes.items():
+        nearest = min((abs(t - dated[index]), cause) for cause, t in causes.items())[1]
+        if nearest not in echoes and echo.subject.node != kept[nearest].subject.node:
+            followers[nearest].add(echo.subject.node)
+    for index, others in followers.items():
+        kept[index] = _with_echoes(kept[index], len(others))
     return [kept[index] for index in sorted(kept)]
-
-
-def _report(
-    index: int, found: Finding, signals: Mapping[EvidenceLine, Signal], codes: CodeBook
-) -> _Report | None:
-    lines = [line for line in found.evidence if line in signals]
-    own = [signals[line] for line in lines if signals[line].value in NVLINK5_XIDS]
-    is_lost = found.fault == "gpu.fallen_off_bus"
-    is_of_links = found.fault == "gpu.nvlink" and (bool(own) or found.culprit == "switch")
-    is_of_links |= found.fault == "node.fabric"  # by an Xid, so the IMEX domain
-    if not (lines and found.needs_operator and (is_lost or is_of_links)):
-        return None
-    has_failed = not is_lost and any(is_own_error(read_code(x, codes), x.link) for x in own)
-    t = _seconds(lines[0].text)
-    node = str(found.subject.node)
-    return None if t is None else _Report(t, index, node, has_failed, has_failed or is_lost)
 
 
 def _seconds(line: str) -> float | None:
@@ -105,16 +93,3 @@ def _with_echoes(cause: Finding, count: int) -> Finding:
     nodes = "1 other node" if count == 1 else f"{count} other nodes"
     sentence = f"The NVLink errors of {nodes} at that time follow from it."
     return replace(cause, explanation=f"{cause.explanation.rstrip('.')}. {sentence}")
-
-
-def _of_fabric(parts: list[Finding], text: str) -> Finding:
-    return replace(
-        parts[0],
-        culprit="switch",
-        subject=Subject(job=parts[0].subject.job),
-        response="page",
-        repair="investigate",
-        explanation=text,
-        evidence=tuple(line for part in parts for line in part.evidence[:1])[:EVIDENCE_MAX],
-        xids=(),
-    )

@@ -1,20 +1,23 @@
 """Judge the GPUs in a report of `nvidia-smi` by the rules that judge an agent's readings."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple
 
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EVIDENCE_MAX, EvidenceLine, Finding
+from detectors.inspect.findings import EVIDENCE_MAX, EvidenceLine, Finding, with_message
 from detectors.inspect.input.sources import Source
 from detectors.inspect.signal_replay import Recording
+from outrider.catalogue.message_book import KnownMessage
+from outrider.parsers.text.prefixes import visible_text
 from outrider.parsers.tools.report_fields import Field
-from outrider.parsers.tools.smi_signals import SmiGpu, attached_gpus, smi_gpus
-from outrider.signals import Signal, SignalData
+from outrider.parsers.tools.smi_signals import SmiGpu, attached_gpus, quoted_field, smi_gpus
+from outrider.signals import Signal, SignalData, Subject
 
 #: Most GPUs have these values, so they are evidence only where nothing else is.
 _ORDINARY: Final = ("corrected", "replay", "width", "width_max", "temp_c")
+_ANY_ADDRESS: Final = "0000:00:00"
 #: Fault class -> those of them that show it.
 _SHOWN_BY: Final = {
     "gpu.ecc_corrected": ("corrected",),
@@ -28,7 +31,7 @@ class _Machine(NamedTuple):
     """What one file shows of one machine. `counts`: the fields with the number of its GPUs."""
 
     node: str | None
-    source: Source
+    file: str | None
     gpus: dict[tuple[int, str], SmiGpu]
     counts: list[Field]
 
@@ -47,8 +50,26 @@ def gpu_findings(files: Mapping[Source, Sequence[Field]], context: Context) -> l
             is_again = any(node == other.node for other in groups.get(clique, ()))
             key = clique if clique and not is_again else (source, node)
             if gpus or counts:
-                groups.setdefault(key, []).append(_Machine(node, source, gpus, counts))
+                groups.setdefault(key, []).append(_Machine(node, source.file, gpus, counts))
     return [found for machines in groups.values() for found in _judge(machines, context)]
+
+
+def quoted_findings(
+    node: str | None, quotes: Iterable[tuple[Signal, EvidenceLine]], context: Context
+) -> Iterator[Finding]:
+    """Judge the lines of a log that have an entry with a `field`. Few of them name their GPU."""
+    groups: dict[tuple[KnownMessage, str, str | None], list[EvidenceLine]] = {}
+    for signal, line in quotes:
+        entry = context.messages.named(signal.data["name"])
+        assert entry is not None
+        text = quoted_field(visible_text(line.text), entry.field)
+        groups.setdefault((entry, text, signal.pci), []).append(line)
+    for (entry, text, pci), lines in groups.items():
+        gpus = smi_gpus([Field(text, 0, pci=_ANY_ADDRESS)])
+        subject = context.gpu_subject(node=node, pci=pci) if pci else Subject(node=node)
+        for judged in _judge([_Machine(node, None, gpus, [])], context):
+            found = replace(judged, subject=subject, evidence=tuple(lines[:EVIDENCE_MAX]))
+            yield with_message(found, entry) if found.fault == entry.fault else found
 
 
 def _judge(machines: list[_Machine], context: Context) -> Iterator[Finding]:
@@ -69,7 +90,7 @@ def _judge(machines: list[_Machine], context: Context) -> Iterator[Finding]:
         node, address = found.subject.node, found.subject.pci
         skipped = set(_ORDINARY).difference(_SHOWN_BY.get(found.fault, ()))
         lines = (
-            EvidenceLine(line=field.line, text=field.text, file=machine.source.file)
+            EvidenceLine(line=field.line, text=field.text, file=machine.file)
             for machine in machines
             if len(machines) == 1 or node in (None, machine.node)
             for key, field in _notable(machine, found)

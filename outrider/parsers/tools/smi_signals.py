@@ -66,6 +66,7 @@ _FABRIC: Final[dict[str, dict[str, str]]] = {
     "health/partition_assigned": {"true": "", "yes": "", "false": "no_partition"},
     "health/global_fabric_manager_state": {"connected": "", "disconnected": "manager_disconnected"},
 }
+_NAME_AND_VALUE: Final = re.compile(r"\b((?:[A-Z][A-Za-z]{1,20} ){1,5}) *: (.{1,40}?)\s*$")
 _NUMBER: Final = re.compile(r"\d{1,20}(?!\d)")
 
 
@@ -143,6 +144,18 @@ class SmiGpu:
         if name:
             names.append(name)
             self.notable.append((key, line))
+
+
+def quoted_field(text: str, usual: str) -> str:
+    """Return the field that a line shows without its headings, which are those of a `usual` one."""
+    heading = usual[: usual.rfind("/") + 1]
+    if own := _NAME_AND_VALUE.search(text):
+        named = f"nvidia-smi {heading}{'_'.join(own[1].lower().split())}: {own[2]}"
+        gpu = SmiGpu()
+        gpu.add(Field(named, 0))
+        if gpu.notable and not gpu.unknown:
+            return named
+    return f"nvidia-smi {usual}"
 
 
 def attached_gpus(line: Field) -> int | None:

@@ -132,6 +132,37 @@ def test_each_route_gives_the_same_verdict_on_a_gpu(values):
     assert by_nvidia_smi(values) == by_dcgm_exporter(values) == by_nvml(values)
 
 
+@pytest.mark.parametrize("prefix", ["", "Mar  3 10:00:00 n1 prolog[7]: "])
+@pytest.mark.parametrize(
+    "path",
+    [
+        "Remapped Rows/Remapping Failure Occurred   : Yes",
+        "Remapped Rows/Pending   : Yes",
+        "Retired Pages/Pending Page Blacklist   : Yes",
+        *(
+            f"Clocks Event Reasons/{name} Slowdown   : Active"
+            for name in ("HW", "HW Thermal", "SW Thermal", "HW Power Brake")
+        ),
+        *(f"GPU Recovery Action   : {name}" for name in ("Reset", "Reboot", "Drain and Reset")),
+        "Fabric/State   : In Progress",
+        "Fabric/Status   : Insufficient Resources",
+    ],
+)
+def test_a_line_that_is_cut_out_of_a_report_has_its_verdict(path, prefix):
+    lines = ["    " * depth + part for depth, part in enumerate(path.split("/"), 1)]
+    texts = ["\n".join(["======NVSMI LOG======", f"GPU {PCI}", *lines]), prefix + lines[-1]]
+    whole, alone = (
+        [(found["fault"], found["response"], found["repair"]) for found in findings(f"{text}\n")]
+        for text in texts
+    )
+    assert whole and alone == whole
+
+
+def test_the_table_and_the_report_agree_on_uncorrectable_errors():
+    row = f"|   1  NVIDIA A100-SXM4-80GB  On   | {PCI} Off |                    2 |\n"
+    assert of_text(row) == by_nvidia_smi({"ecc__volatile__uncorrected__dram": 2})
+
+
 @pytest.mark.parametrize("name", GPU_VALUES)
 def test_each_value_can_show_a_fault(name):
     assert by_nvidia_smi({name: 1 if GPU_VALUES[name][2] else 10**9})

@@ -40,6 +40,7 @@ from outrider.signals import (
     NO_SERIES,
     PRINTED,
     GpuPayload,
+    GpuStatePayload,
     KernelPayload,
     Signal,
     Subject,
@@ -153,7 +154,17 @@ class GpuXidRule(Rule):
     # --- signals ---
 
     def reads(self) -> Mapping[str, Handler]:
-        return {"xid": self._code, "sxid": self._code, "kernel": self._kernel}
+        lines: dict[str, Handler] = {"xid": self._code, "sxid": self._code, "kernel": self._kernel}
+        return lines | {"gpu_state": self._state}
+
+    def _state(self, signal: Signal, payload: GpuStatePayload, now: float) -> None:
+        """Act on an old error after all, if the driver still asks for a recovery of its GPU."""
+        for case in self.cases.get(str(signal.node), ()) if payload.recovery_action else ():
+            cause = case.cause() if case.old and not case.recovered else None
+            is_own = cause and cause.reading.role != "verdict" and not _is_info(cause.reading)
+            if cause and is_own and cause.gpu is self.gpus.find(signal, payload):
+                case.old = False
+                self._report(case, now)
 
     def _code(self, signal: Signal, payload: XidPayload, now: float) -> None:
         """Handle one line of the driver."""
@@ -317,10 +328,10 @@ class GpuXidRule(Rule):
             lasts=LASTS_SECONDS,
         )
 
-    def _drop_links(self, node: str, now: float, reason: str) -> None:
+    def _drop_links(self, node: str, since: float, now: float, reason: str) -> None:
         cases = self.cases.get(node, [])
         for case in [case for case in cases if case.cause() and case.fault() == "gpu.nvlink"]:
-            if now - case.last <= BURST_SECONDS:
+            if case.last >= since:
                 self._retract(case, now, reason)
                 cases.remove(case)
 
@@ -341,6 +352,7 @@ class GpuXidRule(Rule):
             reading,
             signal.link if signal.text else 0,  # only a line can show that it has no link
             self._evidence(signal, reading, "cause", gpu, now),
+            written_t=observed_t(signal, payload, now),
             follows=None if is_known else named,
             read_later=partial(self._read, signal, payload),
         )
@@ -586,7 +598,7 @@ class GpuXidRule(Rule):
             case.evidence.append(_exit_evidence(job, rank, text, now))
             self._report(case, now)
             return True
-        return self.fabrics.note_stop(state, [node], _exit_evidence(job, rank, text, now))
+        return self.fabrics.note_stop(state, _exit_evidence(job, rank, text, now))
 
     def exit_lead(self, state: JobState, rank: int, now: float) -> ExitLead | None:
         """Return a lead if the driver has just reported a fault of the rank's own GPU."""

@@ -86,6 +86,7 @@ class _Burst:
     Attributes:
         causes: nodes with a fault of their own; `failed`: those where that is a link.
         verdicts: the driver's requests for a reset, which count if no other node is involved.
+        unproven: nodes whose requests have counted.
     """
 
     first_t: float
@@ -94,6 +95,7 @@ class _Burst:
     causes: set[str] = field(default_factory=set)
     failed: set[str] = field(default_factory=set)
     verdicts: dict[Gpu, Callable[[float], None]] = field(default_factory=dict)
+    unproven: set[str] = field(default_factory=set)
     jobs: set[str] = field(default_factory=set)
     evidence: list[Evidence] = field(default_factory=list)
     has_stopped_job: bool = False
@@ -109,10 +111,12 @@ class NvlinkErrors(Rule):
     """Takes the lines that are about a fabric from the rule for Xids.
 
     Args:
-        drop_case: retracts the failed links of a node, with a reason.
+        drop_case: retracts the failed links of a node since a time, now and with a reason.
     """
 
-    def __init__(self, context: RuleContext, drop_case: Callable[[str, float, str], None]) -> None:
+    def __init__(
+        self, context: RuleContext, drop_case: Callable[[str, float, float, str], None]
+    ) -> None:
         super().__init__(context)
         self._drop_case = drop_case
         self._bursts: dict[Subject, _Burst] = {}
@@ -126,18 +130,24 @@ class NvlinkErrors(Rule):
         link: int | None,
         piece: Evidence,
         *,
+        written_t: float,
         follows: int | None,
         read_later: Callable[[float], None],
     ) -> bool:
         """Return whether an Xid is no evidence against its node, at least for now.
 
         Args:
+            written_t: when the driver wrote the line, which may be long before it arrives.
             follows: the code that an Xid 45 names, unless that is a known fault of the node.
             read_later: has the line judged for its node after all.
         """
         node, now, code = gpu.node, piece.t, reading.code.code
         is_lossy = now - self._lossy_t.get(node, -inf) <= ECHO_SECONDS
-        if is_own_error(reading, link) or (follows == LINK_DOWN and not is_lossy):
+        is_link = is_own_error(reading, link) or (follows == LINK_DOWN and not is_lossy)
+        is_lost = reading.fault == "gpu.fallen_off_bus"
+        if is_lost or code in NVLINK5_XIDS or follows in NVLINK5_XIDS:
+            self._continue_burst(node, written_t, now, is_cause=is_link or is_lost)
+        if is_link:
             return self._note_cause(gpu, piece, is_link=True)
         if follows in NVLINK5_XIDS or (code in NVLINK5_XIDS and reading.response == "restart"):
             self._note_echo(gpu, piece)
@@ -148,15 +158,16 @@ class NvlinkErrors(Rule):
             return True
         if code in NVLINK5_XIDS and reading.response == "ignore":
             self._lossy_t[node] = now
-        elif reading.fault == "gpu.fallen_off_bus":
+        elif is_lost:
             self._note_cause(gpu, piece, is_link=False)
         elif reading.role == "verdict" and not reading.recovered:
             if (burst and node in burst.culprits) or not (
                 is_lossy or (burst and node in burst.echoes)
             ):
                 return False
-            if not self.thresholds.sees_nodes or (burst and burst.is_settled and _is_alone(burst)):
+            if len(self.cluster.row) == 1 or (burst and burst.is_settled and _is_alone(burst)):
                 self._note_cause(gpu, piece, is_link=False)
+                self._burst(node, now).unproven.add(node)
                 return False
             self._note_echo(gpu, piece).verdicts[gpu] = read_later
             return True
@@ -169,9 +180,7 @@ class NvlinkErrors(Rule):
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         if self._bursts and (state := self.cluster.jobs.get(job)):
-            self.note_stop(
-                state, state.node_ranks, confirmation(now, "step", Subject(job=job), text)
-            )
+            self.note_stop(state, confirmation(now, "step", Subject(job=job), text))
 
     def _domain(self, node: str) -> Subject:
         jobs = (Subject(job=state.key) for state in self.cluster.latest_on(node))
@@ -180,6 +189,14 @@ class NvlinkErrors(Rule):
     def _recent(self, node: str, now: float) -> _Burst | None:
         burst = self._bursts.get(self._domain(node)) if self._bursts else None
         return burst if burst and now - burst.last_t <= ECHO_SECONDS else None
+
+    def _continue_burst(self, node: str, written_t: float, now: float, *, is_cause: bool) -> None:
+        """Let a late line join its burst: it was written then, or is the cause that was missing."""
+        burst = self._bursts.get(self._domain(node))
+        if burst is not None and ECHO_SECONDS < now - burst.last_t <= LASTS_SECONDS:
+            was_missing = is_cause and burst.causes <= burst.unproven
+            if was_missing or written_t - burst.last_t <= ECHO_SECONDS:
+                burst.last_t = now
 
     def _burst(self, node: str, now: float) -> _Burst:
         burst = self._bursts[self._domain(node)] = self._recent(node, now) or _Burst(now, now)
@@ -205,6 +222,9 @@ class NvlinkErrors(Rule):
         burst.causes.add(node)
         if is_link:
             burst.failed.add(node)
+            for other in sorted(burst.unproven - burst.failed):
+                burst.causes.discard(other)
+                self._drop_case(other, burst.first_t, now, f"it follows from a fault of {node}")
         if burst.culprits and is_reported:
             why = f"it follows from a fault of {node}"
             self.suspicions.retract_subject("gpu.nvlink", self._domain(node), now, why)
@@ -213,18 +233,20 @@ class NvlinkErrors(Rule):
         self._note_echo(gpu, piece)
         burst.echoes |= burst.failed
         for other in sorted(burst.failed):
-            self._drop_case(other, now, fabric_text(burst.failed, ()))
+            self._drop_case(other, burst.first_t, now, fabric_text(burst.failed, ()))
         return True
 
-    def note_stop(self, state: JobState, nodes: Collection[str], piece: Evidence) -> bool:
-        """Return whether a fabric has stopped a job's ranks on some nodes, and ask for a restart.
+    def note_stop(self, state: JobState, piece: Evidence) -> bool:
+        """Return whether a fabric has stopped a job, and ask for a restart.
 
         The incident of errors from before this attempt may be closed, and would restart nothing.
         """
         for subject, burst in self._bursts.items():
             known = self.suspicions.find("gpu.nvlink", subject)
             since = known.since if known and known.verdict == "faulty" else burst.first_t
-            is_hit = any(node in nodes for node in burst.echoes) and since >= state.attempt_start_t
+            is_hit = since >= state.attempt_start_t and not state.node_ranks.keys().isdisjoint(
+                burst.echoes
+            )
             went_on = state.last_progress_t > burst.last_t + SETTLE_SECONDS
             if is_hit and not (burst.culprits or went_on or piece.t > burst.last_t + STOP_SECONDS):
                 if state.key not in burst.jobs or not burst.has_stopped_job:
