@@ -131,6 +131,40 @@ def test_an_old_line_closes_no_node_whose_gpu_was_reset_since():
     assert not removed(cluster)
 
 
+def test_lines_of_earlier_days_are_no_part_of_a_new_fault():
+    cluster = make_cluster()
+    for days, node in enumerate(["n1", "n2"], 1):
+        log(cluster, node, LINK_DOWN, observed_s=cluster.now - days * 86400)
+    for line in (LOST_PACKETS, TEARDOWN, RESET):
+        log(cluster, "n4", line, observed_s=cluster.now - 86400)
+    cluster.run(10)
+    log(cluster, "n3", LINK_DOWN)
+    end_ranks(cluster)
+    assert removed(cluster) == {"n3"}
+    assert ("gpu.nvlink", "switch") not in confirmed(cluster)
+
+
+def test_a_gpu_that_was_lost_days_ago_restarts_no_job():
+    cluster = make_cluster()
+    log(cluster, "n3", (79, "GPU has fallen off the bus."), observed_s=cluster.now - 86400)
+    cluster.run(60)
+    assert (removed(cluster), ordered(cluster, "restart")) == ({"n3"}, [])
+
+
+def test_peers_that_ask_for_a_reset_are_paged_only_if_that_outlasts_the_fault():
+    cluster = make_cluster()
+    for node in RACK:
+        for line in [LINK_DOWN] if node == "n3" else [LOST_PACKETS, TEARDOWN]:
+            log(cluster, node, line)
+    counts = []
+    for _ in range(12):
+        for node in RACK:
+            cluster.signal("gpu_state", node=node, gpu=0, data={"recovery_action": 1})
+        cluster.run(60)
+        counts.append(len(confirmed(cluster)))
+    assert (counts[8], counts[-1], removed(cluster)) == (1, 2, {"n3"})
+
+
 def test_a_gpu_that_alone_needs_a_reset_after_lost_packets_is_named():
     cluster = make_cluster()
     log(cluster, "near", LOST_PACKETS)

@@ -83,7 +83,7 @@ def add_rules(
             xids.fabrics,
             driver,
             health,
-            GpuStatusRule(context),
+            GpuStatusRule(context, xids.fabrics),
             links,
             storage,
             host,

@@ -5,6 +5,7 @@ from bisect import bisect
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from detectors.inspect.input.sources import Source
@@ -147,9 +148,9 @@ class MachineLabels:
         #: The titles of the reports in this file; a second one may be of another machine.
         self._tools: set[str] = set()
 
-    def begin_file(self, name: str) -> None:
+    def begin_file(self, name: str, host: str | None = None) -> None:
         """Forget the headings of the file before."""
-        self._headings = [MachineLabel(name, None)]
+        self._headings = [MachineLabel(name, host)]
         self._may_have_titles = True
         self._tools = set()
         self._numbers = [0]
@@ -289,6 +290,14 @@ def file_names(sources: Sequence[Source]) -> dict[Source, str]:
     stems = {source: source.path.stem if source.path else "stdin" for source in sources}
     counts = Counter(stems.values())
     return {source: stem if counts[stem] == 1 else source.name for source, stem in stems.items()}
+
+
+def hosts_of_files(names: Sequence[str]) -> dict[str, str | None]:
+    """Return the machines of three or more files that are named like `n1.log` or `n1/dmesg`."""
+    parts = [name.split("/") for name in names]
+    shared = len(list(takewhile(lambda level: len(set(level)) == 1, zip(*parts, strict=False))))
+    hosts = {name: _label_from_name(name.split("/", shared)[-1]).host for name in names}
+    return hosts if len(set(hosts.values()) - {None}) == len(names) > 2 else {}
 
 
 def _label_from_prompt(host: str, command: str) -> MachineLabel:

@@ -5,13 +5,14 @@ an NVLink error from its echo; here the timestamps of the log's collector order 
 """
 
 import re
-from collections import defaultdict
+from bisect import bisect
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
 import msgspec
 
+from detectors.core.rules.gpus.nvlink_errors import ECHO_SECONDS
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding
 from detectors.inspect.signal_replay import Recording
@@ -20,7 +21,7 @@ from outrider.signals import Signal
 
 #: Syslog's day and time after a month in any language.
 _DAY_AND_TIME: Final = re.compile(r" (\d\d?) (\d\d):(\d\d):(\d\d)\b")
-_MAY_BE_ECHOES: Final = ("gpu.nvlink", "gpu.ecc_contained", "node.fabric")
+_RECOVERY_ACTION: Final = 154
 _UNNAMED_DOMAIN: Final = "(these machines)"
 
 
@@ -34,49 +35,60 @@ def without_secondary_errors(
     """
     if not any(each.fault in ("gpu.nvlink", "node.fabric") for each in found):
         return list(found)
-    times = {line: t for line in xids if (t := _seconds(line.text)) is not None}
-    dated = {
+    # Lines without a date count as simultaneous, so that no echo is taken for a cause.
+    times = {line: _seconds(line.text) or 0.0 for line in xids}
+    began = {
         index: times[each.evidence[0]]
         for index, each in enumerate(found)
-        if each.needs_operator and each.evidence and each.evidence[0] in times
-        if each.fault in (*_MAY_BE_ECHOES, "gpu.fallen_off_bus")
+        if each.evidence and each.evidence[0] in times and _takes_part(each, times)
     }
-    nodes = {str(xids[found[index].evidence[0]].node) for index in dated}
+    nodes = {str(xids[found[index].evidence[0]].node) for index in began}
     if len(nodes) < 2:
         return list(found)
+    lines = [line for line in xids if xids[line].node in nodes]
+    lines.sort(key=lambda line: (times[line], xids[line].value == _RECOVERY_ACTION))
     domains = dict.fromkeys(nodes, _UNNAMED_DOMAIN) | dict(context.nvlink_domains)
     recording = Recording(sorted(nodes), replace(context, nvlink_domains=domains))
-    recording.lines_max = len(times)
-    for line in sorted(times, key=times.__getitem__):
-        if xids[line].node in nodes:
-            recording.add(msgspec.structs.replace(xids[line], t=times[line]), line)
+    recording.lines_max = len(lines)
+    for line in lines:
+        recording.add(msgspec.structs.replace(xids[line], t=times[line]), line)
     fabrics = [each for each in recording.findings() if each.culprit == "switch"]
     blamed = recording.blamed_lines()
     kept: dict[int, Finding] = dict(enumerate(found))
     echoes = {
         index: kept.pop(index)
-        for index in dated
-        if found[index].fault in _MAY_BE_ECHOES and blamed.isdisjoint(found[index].evidence)
+        for index in began
+        if found[index].needs_operator and found[index].fault != "gpu.fallen_off_bus"
+        if found[index].culprit == "switch" or blamed.isdisjoint(found[index].evidence)
     }
-    causes = {index: t for index, t in dated.items() if index in kept}
+    echoing = {echo.subject.node for echo in echoes.values()}
+    causes = [index for index in began if index in kept]
+    for index in causes:
+        first, last = (
+            bisect(lines, began[index] + seconds, key=times.__getitem__)
+            for seconds in (-ECHO_SECONDS, ECHO_SECONDS)
+        )
+        node = str(found[index].subject.node)
+        near = {str(xids[line].node) for line in lines[first:last]}.intersection(echoing) - {node}
+        if count := sum(domains.get(other) == domains.get(node) for other in near):
+            kept[index] = _with_echoes(kept[index], count)
     for fabric in fabrics:
         hit = {xids[line].node for line in fabric.evidence}
         parts = (at for at, echo in echoes.items() if at not in kept and echo.subject.node in hit)
-        if (index := next(parts, None)) is not None:
+        if (at := next(parts, None)) is not None:
             is_unnamed = fabric.subject.rack == _UNNAMED_DOMAIN
             subject = fabric.subject.without("rack") if is_unnamed else fabric.subject
-            kept[index] = replace(fabric, subject=subject, xids=())
-            causes[index] = dated[index]
-    if not causes:
-        return list(found)
-    followers = defaultdict(set)
-    for index, echo in echoes.items():
-        nearest = min((abs(t - dated[index]), cause) for cause, t in causes.items())[1]
-        if nearest not in echoes and echo.subject.node != kept[nearest].subject.node:
-            followers[nearest].add(echo.subject.node)
-    for index, others in followers.items():
-        kept[index] = _with_echoes(kept[index], len(others))
-    return [kept[index] for index in sorted(kept)]
+            kept[at] = replace(fabric, subject=subject, xids=())
+            causes.append(at)
+    return [kept[index] for index in sorted(kept)] if causes else list(found)
+
+
+def _takes_part(found: Finding, times: Mapping[EvidenceLine, float]) -> bool:
+    """Return whether a finding may be an NVLink fault or its echo."""
+    is_lone_verdict = {xid.xid for xid in found.xids} == {_RECOVERY_ACTION}
+    if found.fault == "gpu.ecc_contained" or (found.fault == "gpu.other" and is_lone_verdict):
+        return times[found.evidence[0]] > 0
+    return found.fault in ("gpu.nvlink", "node.fabric", "gpu.fallen_off_bus")
 
 
 def _seconds(line: str) -> float | None:

@@ -17,6 +17,7 @@ from outrider.signals import Signal, SignalData, Subject
 
 #: Most GPUs have these values, so they are evidence only where nothing else is.
 _ORDINARY: Final = ("corrected", "replay", "width", "width_max", "temp_c")
+_MAY_BE_OVER: Final = " A line in a log does not show whether that still holds; nvidia-smi -q does."
 _ANY_ADDRESS: Final = "0000:00:00"
 #: Fault class -> those of them that show it.
 _SHOWN_BY: Final = {
@@ -68,8 +69,9 @@ def quoted_findings(
         gpus = smi_gpus([Field(text, 0, pci=_ANY_ADDRESS)])
         subject = context.gpu_subject(node=node, pci=pci) if pci else Subject(node=node)
         for judged in _judge([_Machine(node, None, gpus, [])], context):
-            found = replace(judged, subject=subject, evidence=tuple(lines[:EVIDENCE_MAX]))
-            yield with_message(found, entry) if found.fault == entry.fault else found
+            evidence = tuple(lines[:EVIDENCE_MAX])
+            found = replace(judged, subject=subject, evidence=evidence, decisive=False)
+            yield with_message(found, entry, _MAY_BE_OVER) if found.fault == entry.fault else found
 
 
 def _judge(machines: list[_Machine], context: Context) -> Iterator[Finding]:

@@ -324,7 +324,13 @@ def _missing(
             next(iter(device.series.values())).evidence(),
         )
     expected = context.expected_gpus
-    if not expected or lost or table.bad or not 0 < len(there) < expected or not _complete(there):
+    if (
+        not expected
+        or lost
+        or table.bad
+        or not 0 < len(there) < expected
+        or not _complete(there, expected)
+    ):
         return
     known = {
         part.pci
@@ -348,7 +354,7 @@ def _missing(
         yield signal, next(iter(device.series.values())).evidence()
 
 
-def _complete(there: list[Device]) -> bool:
+def _complete(there: list[Device], expected: int) -> bool:
     """Return whether the scrape covers a whole machine, not just one GPU's series."""
     measures = [frozenset(measure for measure, _ in device.series) for device in there]
-    return len(there) > 1 and len(set(measures)) <= 2
+    return len(there) >= min(2, expected - 1) and len(set(measures)) <= 2

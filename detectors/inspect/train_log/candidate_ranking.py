@@ -40,11 +40,14 @@ def _with_tool_reports(candidates: Candidates, log: TrainingLog, context: Contex
     """
     failures = candidates.failures
     reports = [found for found in candidates.tool_reports if not is_refuted(found, log)]
+    grave = ("drain", "restart")  # the node needs a repair, whatever the job did
+    broken = [replace(found, response="drain") for found in reports if found.response in grave]
+    reports = [found for found in reports if found.response not in grave]
     reports = drop(reports, lambda _: log.success is not None, "the run reached its goal", context)
     if not (failures or log.metrics.has_steps() or log.has_ended_well()):
-        return reports
+        return broken + reports
     reason = "it only describes the machine of a job"
-    return failures + [lower(found, "watch", reason, context) for found in reports]
+    return failures + broken + [lower(found, "watch", reason, context) for found in reports]
 
 
 def _join_repetitions(findings: list[Finding], context: Context) -> list[Finding]:

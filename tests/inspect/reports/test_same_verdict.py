@@ -144,6 +144,13 @@ def test_each_route_gives_the_same_verdict_on_a_gpu(values):
             for name in ("HW", "HW Thermal", "SW Thermal", "HW Power Brake")
         ),
         *(f"GPU Recovery Action   : {name}" for name in ("Reset", "Reboot", "Drain and Reset")),
+        "ECC Errors/Unrepairable Memory   : Yes",
+        "ECC Errors/Aggregate/SRAM Threshold Exceeded   : Yes",
+        "ECC Errors/Volatile/DRAM Correctable   : 9600000000",
+        "GPU Recovery Action   : Recover IMEX Domain",
+        "Fabric/Health/Summary   : Unhealthy",
+        "Fabric/Health/Bandwidth   : Degraded",
+        "Fabric/Health/Route Unhealthy   : True",
         "Fabric/State   : In Progress",
         "Fabric/Status   : Insufficient Resources",
     ],
@@ -156,6 +163,12 @@ def test_a_line_that_is_cut_out_of_a_report_has_its_verdict(path, prefix):
         for text in texts
     )
     assert whole and alone == whole
+
+
+def test_a_job_that_ends_well_does_not_hide_a_gpu_that_needs_a_repair():
+    steps = "".join(f"step {step} loss {3 - step / 30:.3f}\n" for step in range(1, 40))
+    log = f"        Remapping Failure Occurred   : Yes\n{steps}Training completed\n"
+    assert of_text(log) == [("gpu.row_remap_failed", "drain")]
 
 
 def test_the_table_and_the_report_agree_on_uncorrectable_errors():

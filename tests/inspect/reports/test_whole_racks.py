@@ -66,6 +66,47 @@ def test_lines_of_all_machines_take_none_out_of_service(lines):
     assert [(each["culprit"], each["response"]) for each in loud(log)] == [("switch", "page")]
 
 
+def xid_lines(node):
+    own = ["149, NETIR_LINK_DOWN Fatal XC0 i0 Link 11 (0x004505c6 0x00000000)"]
+    echo = [
+        "145, RLW_SRC_TRACK Nonfatal XC1 i0 Link 05 (0x04080907 0x00000008)",
+        "45, pid=7, name=python3, channel 0x00000002 caused by previous Xid 145",
+    ]
+    reset = "154, GPU recovery action changed from 0x0 (None) to 0x1 (GPU Reset Required)"
+    return [f"NVRM: Xid (PCI:0008:01:00): {line}\n" for line in [*(echo, own)[node == 2], reset]]
+
+
+@pytest.mark.parametrize(
+    ("file", "prefix", "order"),
+    [
+        pytest.param("all.log", "t{0}: [{0}000.000000] ", 1, id="pdsh dmesg"),
+        pytest.param("t{0}.dmesg", "[{0}000.000000] ", 1, id="a file for each"),
+        pytest.param("t{0}/dmesg.txt", "[{0}000.000000] ", 1, id="a folder for each"),
+        pytest.param("all.log", "2026-10-02T03:0{0}:42+00:00 t{0} kernel: ", 1, id="wrong clocks"),
+        pytest.param("all.log", "2026-10-02T03:01:42+00:00 t{0} kernel: ", -1, id="reversed"),
+    ],
+)
+def test_echoes_take_no_node_out_however_the_logs_were_collected(tmp_path, file, prefix, order):
+    for node in range(1, 5):
+        path = tmp_path / file.format(node)
+        path.parent.mkdir(exist_ok=True)
+        with path.open("a") as log:
+            log.writelines(prefix.format(node) + line for line in xid_lines(node)[::order])
+    done = CliRunner().invoke(inspect, ["--json", str(tmp_path)], standalone_mode=False)
+    found = [json.loads(line) for line in done.stdout.splitlines()]
+    grave = [each for each in found if each["response"] in ("drain", "restart")]
+    assert {each["subject"]["node"] for each in grave} == {"t2"}
+
+
+@pytest.mark.parametrize(("model", "status"), [("GB200", 2), ("H100 PCIe", 0)])
+def test_a_gpu_of_a_rack_without_a_fabric_is_not_called_healthy(model, status):
+    report = (
+        f"======NVSMI LOG======\nGPU 00000008:01:00.0\n    Product Name : NVIDIA {model}\n"
+        "    Fabric\n        State : N/A\n"
+    )
+    assert CliRunner().invoke(inspect, ["-"], report, standalone_mode=False).return_value == status
+
+
 @pytest.mark.parametrize(("widths", "count"), [((2, 2, 2), 0), ((16, 2, 16), 1), ((8, 2, 8), 1)])
 def test_few_lanes_on_all_gpus_of_a_machine_are_its_design(widths, count):
     assert len(loud(tray(0, 1, "", widths))) == count

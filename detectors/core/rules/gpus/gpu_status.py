@@ -12,7 +12,12 @@ from typing import Final, NamedTuple
 from detectors.core.cluster.gpu_index import Gpu
 from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
-from detectors.core.rules.gpus.nvlink_errors import RECOVER_IMEX, domain_subject, suspect_imex
+from detectors.core.rules.gpus.nvlink_errors import (
+    RECOVER_IMEX,
+    NvlinkErrors,
+    domain_subject,
+    suspect_imex,
+)
 from outrider.catalogue.codes import recovery_wanted
 from outrider.catalogue.faults import Repair, Response
 from outrider.incidents import Evidence, Verdict, confirmation
@@ -69,8 +74,9 @@ class _Condition:
 class GpuStatusRule(Rule):
     """The rule for what the driver says of a GPU, of one witness."""
 
-    def __init__(self, context: RuleContext) -> None:
+    def __init__(self, context: RuleContext, fabrics: NvlinkErrors) -> None:
         super().__init__(context)
+        self._fabrics = fabrics
         self._conditions: dict[tuple[str, Gpu], _Condition] = {}
         #: Domain -> node -> the number of its conditions that the domain may share.
         self._showing: dict[Subject, Counter[str]] = {}
@@ -106,6 +112,7 @@ class GpuStatusRule(Rule):
             f"its NVLink fabric: {_join_names(problems)}",
             self.thresholds.gpu_readings,
             stops_work=not all(name in _SLOWER or name.startswith("unknown") for name in problems),
+            repair="investigate" if "registration_failed" in problems else None,
             domain=domain,
         )
         self._follow("fabric", gpu, state if problems else None, now)
@@ -118,7 +125,7 @@ class GpuStatusRule(Rule):
         return _State(text, self.thresholds.gpu_readings, repair="reset_gpu") if error else None
 
     def _recovery(self, gpu: Gpu, action: float) -> _State | None:
-        if not action:
+        if not action or self._fabrics.has_culprit(gpu.node):
             return None
         response, repair = recovery_wanted(int(action))
         if action == RECOVER_IMEX:

@@ -669,6 +669,8 @@ class GpuXidRule(Rule):
         is_proven = is_busy and (layered or not self.thresholds.needs_second_layer)
         if (case.old and not cause.reading.decisive) or (needs_nothing and not is_proven):
             response = "watch"
+        elif case.old and response == "restart" and now - case.written_t > LASTS_SECONDS:
+            response = "drain"  # what runs there now has survived it, or has begun after it
         # NVML's event of an NVLink error may come before or after the line that has its severity.
         awaits_line = response == "page" and cause.reading.lacks_severity and not layered
         is_unproven = response in ("drain", "restart") and not decisive

@@ -51,7 +51,7 @@ def fabric_text(failed: Collection[str], nodes: Collection[str]) -> str:
     count = "1 node" if len(nodes) == 1 else f"{len(nodes)} nodes"
     return (
         f"GPUs of {count} have lost NVLink packets, and none reports a failed link of its own: "
-        "check the NVLink switches, and the other nodes of the domain"
+        "check the NVLink switches, and any other nodes of the domain"
     )
 
 
@@ -122,6 +122,8 @@ class NvlinkErrors(Rule):
         self._bursts: dict[Subject, _Burst] = {}
         #: Node -> when it last logged a nonfatal error.
         self._lossy_t: dict[str, float] = {}
+        #: Node -> when it wrote its last echo that came too late for any burst.
+        self._old_echoes: dict[str, float] = {}
 
     def takes(
         self,
@@ -145,6 +147,13 @@ class NvlinkErrors(Rule):
         is_lossy = now - self._lossy_t.get(node, -inf) <= ECHO_SECONDS
         is_link = is_own_error(reading, link) or (follows == LINK_DOWN and not is_lossy)
         is_lost = reading.fault == "gpu.fallen_off_bus"
+        if now - written_t > LASTS_SECONDS:  # its burst is over, and it is no part of another
+            is_echo = follows in NVLINK5_XIDS or code in NVLINK5_XIDS
+            if is_echo and not is_link:
+                self._old_echoes[node] = written_t
+            is_after_echo = abs(written_t - self._old_echoes.get(node, -inf)) <= ECHO_SECONDS
+            is_effect = is_echo or code == _CONTAINED or reading.role == "verdict"
+            return is_after_echo and is_effect and not is_link
         if is_lost or code in NVLINK5_XIDS or follows in NVLINK5_XIDS:
             self._continue_burst(node, written_t, now, is_cause=is_link or is_lost)
         if is_link:
@@ -165,7 +174,7 @@ class NvlinkErrors(Rule):
                 is_lossy or (burst and node in burst.echoes)
             ):
                 return False
-            if len(self.cluster.row) == 1 or (burst and burst.is_settled and _is_alone(burst)):
+            if len(self.cluster.row) == 1 or (burst and burst.is_settled and self._is_alone(burst)):
                 self._note_cause(gpu, piece, is_link=False)
                 self._burst(node, now).unproven.add(node)
                 return False
@@ -177,6 +186,11 @@ class NvlinkErrors(Rule):
         """Return the nodes whose faults a node has just echoed."""
         burst = self._recent(node, now)
         return burst.culprits if burst and node in burst.echoes else ()
+
+    def has_culprit(self, node: str) -> bool:
+        """Return whether a failed part of a node's domain explains what its GPUs show for now."""
+        burst = self._bursts.get(self._domain(node)) if self._bursts else None
+        return bool(burst and burst.echoes and burst.culprits)
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         if self._bursts and (state := self.cluster.jobs.get(job)):
@@ -265,7 +279,7 @@ class NvlinkErrors(Rule):
                 continue
             burst.is_settled = True
             verdicts, burst.verdicts = burst.verdicts, {}
-            for read in verdicts.values() if _is_alone(burst) else ():
+            for read in verdicts.values() if self._is_alone(burst) else ():
                 read(now)
             if now < (due := burst.last_t + LASTS_SECONDS):
                 self._report(subject, burst, now)
@@ -290,6 +304,6 @@ class NvlinkErrors(Rule):
                 details=VoteDetails(jobs=sorted(burst.jobs) or None),
             )
 
-
-def _is_alone(burst: _Burst) -> bool:
-    return len(burst.echoes | burst.causes) == 1
+    def _is_alone(self, burst: _Burst) -> bool:
+        """Return whether one node is involved. Saved logs may lack others, or have other clocks."""
+        return self.thresholds.sees_nodes and len(burst.echoes | burst.causes) == 1
