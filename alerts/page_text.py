@@ -359,6 +359,8 @@ def _outcome(deliveries: list[DeliveryView], detail: ResultDetail) -> str:
             if fails_as(detail.reason_code, OrderFailure.FOLLOWED_UP | OrderFailure.HOPELESS):
                 return f"not done{error}"
             return f"failed{error} (retry: `{outrider_command('outbox retry', row.id)}`)"
+    if failing := next((row for row in deliveries if row.state == "failed" and row.error), None):
+        return f"is tried again ({failing.target}: {failing.error})"
     return "done" if all(row.state == "done" for row in deliveries) else "in progress"
 
 

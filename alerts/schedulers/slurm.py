@@ -53,7 +53,12 @@ from alerts.schedulers.ranks import (
     write_map,
 )
 from alerts.schedulers.slurm_api import SlurmApi, SlurmJob, SlurmNode, choose_job, make_api
-from alerts.schedulers.slurm_requeues import find_successor, logs_at_risk, next_logs
+from alerts.schedulers.slurm_requeues import (
+    ends_with_its_program,
+    find_successor,
+    logs_at_risk,
+    next_logs,
+)
 from alerts.schedulers.slurm_states import (
     BLOCKING_REASONS,
     ENDED,
@@ -402,7 +407,7 @@ class SlurmScheduler:
         return Done(status="job_over", note=note, detail=ResultDetail(reason_code=HAS_SUCCESSOR))
 
     async def _logs_at_risk(self, job: SlurmJob, order: Data) -> dict[str, str]:
-        """Return `logs_at_risk`. Raises SchedulerError rather than lose one unasked."""
+        """Return `logs_at_risk`. Raises SchedulerError rather than lose a file unasked."""
         if not job.requeue:
             return {}
         try:
@@ -411,6 +416,11 @@ class SlurmScheduler:
             if error.code == "unreachable":
                 raise
             script = ""
+        fault = FAULTS.get(order.fault or "")
+        may_go_on = "RUNNING" in job.states and not (fault and fault.loses_host)
+        if order.only_if_running and may_go_on and not ends_with_its_program(script):
+            reason = "its script may have work left after the program, which a requeue would skip"
+            raise SchedulerError(reason, "not_supported", again=False)
         logs = logs_at_risk(job, script)
         try:
             if "StdErr" in logs:  # it changes nothing, and Slurm 22.05 does not know the key

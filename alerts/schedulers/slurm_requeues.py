@@ -1,4 +1,4 @@
-"""What a requeue could cost a job's owner: a run beside its successor, or its log. No I/O."""
+"""What a requeue could cost a job's owner: a run beside its successor, or files. No I/O."""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -9,6 +9,13 @@ from alerts.schedulers.slurm_api import QueuedJob, SlurmJob
 
 #: A script may submit itself again so long before the fault that it met is confirmed, seconds.
 RESUBMIT_SECONDS: Final = 10.0
+#: Comments, continued lines, and what sets a variable.
+_NO_COMMAND: Final = re.compile(
+    r"""(?m)(?<!\S)#.*|\\\n|\$\([^()]*\)"""
+    r"""|^[ \t]*(?:export )?\w+=(?:"[^"]*"|'[^']*'|[^\s;$]*)"""
+)
+_LAUNCHERS: Final = ("srun|mpirun|mpiexec", "torchrun|deepspeed|accelerate|python")
+_LEAVES_NOTHING: Final = re.compile(r"\s*(?:(?:echo|date|exit|wait)\b[^>]*)?")
 
 
 def find_successor(
@@ -54,6 +61,20 @@ def find_successor(
         if was_released or (is_alike and is_submitted_by_it):
             return other.job_id
     return None
+
+
+def ends_with_its_program(script: str) -> bool:
+    """Return whether a script surely has no work left once its first parallel program has ended.
+
+    A requeue would skip such work, and it may be the copy of a checkpoint from a node's own disk.
+    """
+    text = _NO_COMMAND.sub(" ", script)
+    starts = (re.search(rf"\b(?:{names})", text) for names in _LAUNCHERS)
+    start = next(filter(None, starts), None)
+    if start is None or re.search(r"\btrap ", text):
+        return False
+    _, *later = re.split(r"[;\n]|&&|\|\|| & ", text[start.end() :])
+    return all(map(_LEAVES_NOTHING.fullmatch, later))
 
 
 def logs_at_risk(job: SlurmJob, script: str) -> dict[str, str]:

@@ -172,6 +172,14 @@ def test_page_lists_refused_action_and_approval_command() -> None:
     assert page.owner == "team-llm"
 
 
+def test_page_names_a_receiver_that_cannot_be_reached():
+    order = REFUSED | {"event": "action", "refused": None, "decision_id": "d1"}
+    row = {"decision_id": "d1", "state": "failed", "target": "batch", "error": "cannot be reached"}
+    incident = read_view(IncidentView, picture(history=[order], actions=[row]))
+    page = incident_page(incident, AlertsConfig(), "site", Redactor())
+    assert "is tried again (batch: cannot be reached)" in page.body
+
+
 @pytest.mark.parametrize(("result", "outcome"), [("done", "done"), ("job_over", "not done")])
 def test_page_calls_no_restart_of_an_ended_job_done(result, outcome):
     order = REFUSED | {"event": "action", "refused": None, "decision_id": "d1"}

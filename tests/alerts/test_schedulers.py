@@ -148,7 +148,7 @@ class FakeSlurm:
         return []
 
     async def script(self, job):
-        return ""
+        return "srun python train.py"
 
     async def update(self, *words: str) -> None:
         self._try()

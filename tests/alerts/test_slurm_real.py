@@ -95,7 +95,8 @@ async def scheduler(
 
 
 def order(fence: int, **more: object) -> Data:
-    return Data(fence=fence, incident="i1", fault="node.lost", explanation="gpu1 is silent", **more)
+    more = {"fault": "node.lost", "explanation": "gpu1 is silent"} | more
+    return Data(fence=fence, incident="i1", **more)
 
 
 def keep_pace_with_slurm(scheduler, job, *, any_nodes_fit):
@@ -739,7 +740,7 @@ async def test_a_job_is_not_requeued_beside_its_successor(
 async def test_a_requeue_keeps_the_log_and_the_owner_finds_the_cause(
     slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
 ) -> None:
-    job = slurm.sbatch(f"--chdir={tmp_path}", "--requeue", "--wrap=echo start; sleep 300")
+    job = slurm.sbatch(f"--chdir={tmp_path}", "--requeue", "--wrap=echo start; srun sleep 300")
     log = tmp_path / f"slurm-{job}.out"
     try:
         await until(lambda: log.exists() and log.read_text())
@@ -754,11 +755,32 @@ async def test_a_requeue_keeps_the_log_and_the_owner_finds_the_cause(
         )
         await scheduler.record(event)
         await until(lambda: "Outrider: GPU 0 of gpu0 has failed" in log.read_text())
-        restart = order(5, job="a", launch=str(job), attempt=1, only_if_running=True)
+        restart = order(
+            5, job="a", launch=str(job), attempt=1, only_if_running=True, fault="gpu.nvlink"
+        )
         assert (await scheduler.restart(restart)).status == "done"
         await until(Path(f"{log}.attempt2").exists)
         assert "GPU 0 of gpu0" in log.read_text()
         assert "AdminComment=Outrider: GPU 0" in slurm.scontrol("show", "job", str(job))
+    finally:
+        slurm.call("scancel", str(job))
+        await until(lambda: slurm.are_idle(len(slurm.nodes)))
+
+
+@pytest.mark.sampled
+async def test_a_plain_job_whose_script_goes_on_is_left_to_its_watchdog(
+    slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
+) -> None:
+    script = "touch ready; srun sleep 300; cp last.pt home.pt"
+    job = slurm.sbatch(f"--chdir={tmp_path}", "--requeue", f"--wrap={script}")
+    try:
+        await until((tmp_path / "ready").exists)
+        restart = order(
+            5, job="a", launch=str(job), attempt=1, only_if_running=True, fault="gpu.nvlink"
+        )
+        with pytest.raises(SchedulerError, match="work left"):
+            await scheduler.restart(restart)
+        assert state_of(slurm, job) == "RUNNING"
     finally:
         slurm.call("scancel", str(job))
         await until(lambda: slurm.are_idle(len(slurm.nodes)))

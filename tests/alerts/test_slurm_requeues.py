@@ -5,7 +5,12 @@ from dataclasses import replace
 import pytest
 
 from alerts.schedulers.slurm_api import QueuedJob, parse_job, parse_lines
-from alerts.schedulers.slurm_requeues import find_successor, logs_at_risk, next_logs
+from alerts.schedulers.slurm_requeues import (
+    ends_with_its_program,
+    find_successor,
+    logs_at_risk,
+    next_logs,
+)
 
 JOB = replace(
     parse_job({"job_id": 7, "name": "llm", "job_state": "RUNNING"}), start_wall=100.0, folder="/w"
@@ -87,3 +92,27 @@ def test_a_failed_job_yields_to_a_requeued_one_that_may_depend_on_it(
 def test_the_next_attempt_gets_new_files_unless_it_appends(output, errors, script, logs):
     at_risk = logs_at_risk(replace(JOB, output=output, errors=errors), script)
     assert next_logs(at_risk, 3) == logs
+
+
+@pytest.mark.parametrize(
+    ("script", "is_last"),
+    [
+        (
+            "#!/bin/sh\n#SBATCH -N2\ncp data $TMPDIR\nsrun python \\\n  train.py 2>&1 | tee log\n",
+            True,
+        ),
+        ('HOST=$(srun hostname)\nexport RUN="torchrun a.py"\nsrun $RUN\necho "end $(date)"', True),
+        ("python -V\nsrun train  # and then; nothing\nexit $?", True),
+        ("srun python train.py\ncp $TMPDIR/last.pt ~", False),
+        ("torchrun train.py; rsync -a out/ home/", False),
+        ("srun bash -c 'python train.py || cp a b'", False),
+        ("srun train\nsrun cp a b", False),
+        ("for seed in 1 2; do\n  srun train $seed\ndone", False),
+        ("trap 'cp a b' EXIT\nsrun train", False),
+        ("srun train\necho over > DONE", False),
+        ("./run.sh", False),
+        ("", False),
+    ],
+)
+def test_a_script_that_may_go_on_after_its_program_is_told_apart(script, is_last):
+    assert ends_with_its_program(script) == is_last

@@ -213,9 +213,11 @@ def test_a_node_that_closes_again_and_again_waits_for_a_person(cluster):
 @pytest.mark.parametrize(
     ("users", "codes", "is_closed"),
     [
-        ([1, 2, 3], [1, 1, 1], True),
-        ([1, 1, 2], [1, 1, 1], False),
-        ([1, 2, 4, 3], [1, 1, 0, 1], False),
+        ([1, 2, 3], [-11, -7, 134], True),
+        ([1, 2, 3, 4], [1, 1, 1, 1], False),
+        ([1, 2, 3, 4, 5], [1, 1, 1, 1, 1], True),
+        ([1, 1, 2], [-11, -11, -11], False),
+        ([1, 2, 4, 3], [-11, -11, 0, -11], False),
     ],
 )
 def test_failures_of_several_users_in_a_row_close_a_node_for_an_hour(
@@ -260,7 +262,7 @@ def test_a_node_opens_again_when_the_failures_follow_their_jobs(cluster):
     for job, (node, user) in enumerate([("n1", 1), ("n1", 2), ("n1", 3), ("n2", 1), ("n3", 2)], 7):
         assert "release" not in orders(cluster)
         start(cluster, str(job), [node], user)
-        send(cluster, "process_exit", str(job), 1, rank=0, node=node)
+        send(cluster, "process_exit", str(job), -11, rank=0, node=node)
         cluster.run(60)
     assert orders(cluster) == ["drain", "release"]
 
@@ -327,3 +329,14 @@ def test_a_contained_error_that_needs_no_reset_leaves_nothing_behind(cluster):
     assert [found.fault for found in cluster.council.open.values()] == ["gpu.ecc_contained"]
     cluster.run(1900)
     assert (orders(cluster), cluster.council.open, cluster.council.state.nodes) == ([], {}, {})
+
+
+def test_nobody_is_told_to_submit_a_job_that_may_yet_be_restarted(cluster):
+    start(cluster, nodes=["n1", "n2"])
+    send(cluster, "rank_gpus", "7", uuids=[[0, "GPU-n1-0"]])
+    cluster.signal("xid", node="n1", gpu=0, uuid="GPU-n1-0", value=79)
+    send(cluster, "process_exit", "7", 1, rank=0)
+    cluster.run(10)
+    condition = cluster.council.state.jobs["a@7"].condition
+    assert "restart" not in orders(cluster)
+    assert condition.advice == "submit it again only if neither does"

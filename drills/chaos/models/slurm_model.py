@@ -399,7 +399,7 @@ class SlurmModel:
 
     async def script(self, job: str) -> str:
         await self._ask()
-        return "#SBATCH --open-mode=append" * self._numbered(job).submission.spec.has_sdk
+        return "#SBATCH --open-mode=append\n" * self._numbered(job).submission.spec.has_sdk + "srun"
 
     async def cancel_job(self, job: str) -> None:
         await self._ask()

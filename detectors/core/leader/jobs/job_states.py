@@ -477,6 +477,9 @@ def _left_to_owner(facts: JobFacts) -> JobAssessment:
         why = "A program in it has failed or was killed, and its scheduler has yet to answer"
         advice = "see its log or incident; its scheduler may start it again"
         return JobAssessment(Lifecycle.FINISHING, PROGRAM_FAILED, why, advice, turn=Turn.SCHEDULER)
+    if facts.is_left_to_scheduler and not facts.has_ended_in_scheduler:
+        why = "A fault has hit it. Its scheduler may restart it, and so may Outrider if it hangs"
+        return replace(_PROGRAM_FAILED, why=why, advice="submit it again only if neither does")
     return _PROGRAM_FAILED
 
 

@@ -25,9 +25,13 @@ from outrider.signals import Subject
 NAMED: Final = "node.repeated_failures"
 #: A rank that fails sooner after its start has not been waiting for a peer, seconds.
 PEER_WAIT_SECONDS: Final = 10.0
-#: A node is drained if the jobs of so many users fail there in a row, within so many seconds.
+#: A node is drained if the jobs of so many users crash there in a row, within so many seconds.
 FAILING_USERS: Final = 3
+#: The same for any other failure, because many jobs exit through their own bugs.
+EXITING_USERS: Final = 5
 FAILING_SECONDS: Final = 900.0
+#: SIGILL, SIGABRT, SIGBUS and SIGSEGV, also as a shell reports them.
+_CRASHES: Final = frozenset(code for number in (4, 6, 7, 11) for code in (-number, 128 + number))
 #: At most this share of the fleet, or one node: a cause that is common to all drains no more.
 FAILING_NODES_SHARE: Final = 0.01
 #: A job that has run for so long shows that jobs can start on its nodes, seconds.
@@ -116,21 +120,22 @@ class NodeSuspects:
         if len(set(users.values())) < FAILING_USERS or self._nodes.unfit([node], now):
             return
         failed = {
-            found.subject.job
+            found.subject.job: found.details.exit_code
             for found in store.incidents.values()
             if found.subject.node == node and is_exit(found) and found.confirmed_t is not None
             if found.merged_into is None and now <= found.opened_t + FAILING_SECONDS
             if found.opened_t > self._known.recovery.released_t.get(node, -inf)
         }
-        in_a_row = set()
+        in_a_row, crashed = set(), set()
         for state in sorted(jobs, key=lambda state: -state.attempt_start_t):
             if state.key in failed:
                 in_a_row.add(users[state.key])
+                crashed.update([users[state.key]] * (failed[state.key] in _CRASHES))
             elif state.has_no_ranks or now >= state.attempt_start_t + STARTED_SECONDS:
                 break
         drained = sum(row.reason == NAMED for row in self._known.nodes.values())
         has_room = drained < max(1, FAILING_NODES_SHARE * len(cluster.nodes))
-        if len(in_a_row) >= FAILING_USERS and has_room:
+        if (len(crashed) >= FAILING_USERS or len(in_a_row) >= EXITING_USERS) and has_room:
             reason = f"the jobs of {len(in_a_row)} users have failed on {node} in a row"
             drain = store.open_confirmed(NAMED, Subject(node=node), "drain", reason, now).id
             named = {users[state.key]: state.name for state in jobs if state.key in failed}
