@@ -477,8 +477,8 @@ class Nvml(Collector):
     def _expected(self) -> int:
         configured, known = self.context.gpus, len(self._inventory.all())
         # In Kubernetes the number may be a node's capacity, which counts the shares of each GPU.
-        is_capacity = "KUBERNETES_SERVICE_HOST" in os.environ or configured > GPUS_MAX
-        return known if is_capacity and known and not configured % known else configured or known
+        is_multiple = "KUBERNETES_SERVICE_HOST" in os.environ and known and not configured % known
+        return known if known and (is_multiple or configured > GPUS_MAX) else configured or known
 
     def _read_without_driver(self, error: NoDriverError, now: float) -> Outcome:
         """Report that no GPU is seen if the node should have some; that is a fact, not an error."""

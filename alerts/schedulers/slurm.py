@@ -259,7 +259,7 @@ class SlurmScheduler:
         return self._work[1].get(node, {})
 
     async def record(self, event: SchedulerEvent) -> None:
-        """Tell owners in their job's record and log. Slurm lets nobody change an ended job."""
+        """Tell owners in their job's record and log."""
         text = f"{_OWNER_PREFIX}{event.owner_text}"
         numbers = (self._number(name_of(key), id_of(key)) for key in event.jobs)
         for number in filter(None, numbers) if event.owner_text else ():
@@ -267,10 +267,21 @@ class SlurmScheduler:
                 job = await self._api.job(number)
                 if job.admin_comment == text:
                     continue
-                if not job.admin_comment or job.admin_comment.startswith(_OWNER_PREFIX):
-                    await self._api.update(f"JobId={job.reference}", f"AdminComment={text}")
+                is_ours = not job.admin_comment or job.admin_comment.startswith(_OWNER_PREFIX)
+                if is_ours and not await self._comment(job, text):
+                    await self._api.comment_ended_job(number, text)
                 if "RUNNING" in job.states:
                     await self._api.command("notify", str(number), text)
+
+    async def _comment(self, job: SlurmJob, text: str) -> bool:
+        """Set a job's `AdminComment`, and return whether it has not ended yet."""
+        try:
+            await self._api.update(f"JobId={job.reference}", f"AdminComment={text}")
+        except SchedulerError as error:
+            if error.code != "job_over":
+                raise
+            return False
+        return True
 
     async def unpin(self, name: str, launch: str) -> bool:
         if (number := self._number(name, launch)) is None:
@@ -679,9 +690,6 @@ class SlurmScheduler:
     async def _hold(self, job: SlurmJob) -> SlurmJob:
         """Requeue and hold the job in one step, so that Slurm does not start it meanwhile."""
         number = job.reference
-        if "PENDING" not in job.states and not job.requeue:
-            reason = f"job {number} was submitted with --no-requeue: Slurm cannot restart it"
-            raise SchedulerError(reason, "not_supported", again=False)
         try:
             await self._api.command(*_hold_command(job), number)
         except SchedulerError as error:
@@ -792,6 +800,9 @@ def _check_can_be_requeued(job: SlurmJob) -> None:
     if job.states & SUSPENDED:
         reason = f"job {job.job_id} is suspended in Slurm, and a requeue would undo that"
         raise SchedulerError(reason, "suspended", again=False)
+    if not (job.requeue or "PENDING" in job.states):
+        reason = f"job {job.reference} was submitted with --no-requeue: Slurm cannot restart it"
+        raise SchedulerError(reason, "not_supported", again=False)
     if job.is_heterogeneous:  # an update by the leader's id would pin every component alike
         reason = f"job {job.job_id} is heterogeneous: requeue it with `scontrol requeue`"
         raise SchedulerError(reason, "not_supported", again=False)

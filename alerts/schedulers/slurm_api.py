@@ -231,6 +231,10 @@ class SlurmApi(Protocol):
 
     async def cancel_job(self, job: str) -> None: ...
 
+    async def comment_ended_job(self, job_id: int, text: str) -> None:
+        """Set `AdminComment` in the accounting; the controller lets nobody change an ended job."""
+        ...
+
     async def update(self, *words: str) -> None:
         """Run `scontrol update` with words such as `NodeName=n1`."""
         ...
@@ -338,6 +342,11 @@ class ScontrolApi:
 
     async def cancel_job(self, job: str) -> None:
         await self._run(job, program="scancel")
+
+    async def comment_ended_job(self, job_id: int, text: str) -> None:
+        # Without the quotes, sacctmgr stores it in lower case.
+        words = ("modify", "job", "where", f"JobId={job_id}", "set", f'AdminComment="{text}"')
+        await self._run("--immediate", *words, program="sacctmgr")
 
     async def update(self, *words: str) -> None:
         await self._run("update", *words)

@@ -4,6 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from alerts.schedulers.base import SchedulerEvent
+from alerts.schedulers.slurm import make_scheduler
 from alerts.schedulers.slurm_api import QueuedJob, parse_job, parse_lines
 from alerts.schedulers.slurm_requeues import (
     ends_with_its_program,
@@ -11,6 +13,7 @@ from alerts.schedulers.slurm_requeues import (
     logs_at_risk,
     next_logs,
 )
+from outrider.config.targets import SlurmTarget
 
 JOB = replace(
     parse_job({"job_id": 7, "name": "llm", "job_state": "RUNNING"}), start_wall=100.0, folder="/w"
@@ -116,3 +119,21 @@ def test_the_next_attempt_gets_new_files_unless_it_appends(output, errors, scrip
 )
 def test_a_script_that_may_go_on_after_its_program_is_told_apart(script, is_last):
     assert ends_with_its_program(script) == is_last
+
+
+async def test_the_owner_of_a_job_that_has_ended_is_told_in_the_accounting(tmp_path):
+    programs = {
+        "scontrol": """[ "$1" = update ] && { echo "Job has already finished" >&2; exit 1; }
+echo '{"jobs": [{"job_id": 7, "job_state": "FAILED"}]}\'""",
+        "sacctmgr": f'echo "$@" > {tmp_path}/words',
+    }
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    target = SlurmTarget(name="s", scontrol=f"{tmp_path}/scontrol", rank_map_dir=str(tmp_path))
+    event = SchedulerEvent(
+        id="1", reason="Drain", text="", is_warning=False, nodes=(), jobs=["a@7"], owner_text="Xid"
+    )
+    await make_scheduler(target).record(event)
+    wanted = '--immediate modify job where JobId=7 set AdminComment="Outrider: Xid"\n'
+    assert (tmp_path / "words").read_text() == wanted

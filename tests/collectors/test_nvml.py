@@ -374,7 +374,8 @@ def test_the_gpus_of_a_ranks_children_are_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("configured", "in_pod", "expected"), [(32, False, 8), (16, True, 8), (16, False, 16)]
+    ("configured", "in_pod", "expected"),
+    [(32, False, 8), (20, True, 8), (16, True, 8), (16, False, 16)],
 )
 def test_shares_are_not_expected_as_gpus(bench, monkeypatch, configured, in_pod, expected):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)

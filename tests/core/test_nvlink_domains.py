@@ -231,6 +231,27 @@ def test_a_node_that_waits_for_its_driver_is_reported_late_and_never_drained():
     assert (confirmed(cluster)[0][0], removed(cluster)) == ("gpu.missing", set())
 
 
+def test_a_spare_that_waits_for_its_driver_is_passed_over():
+    cluster = make_cluster(spares=("near",))
+    cluster.signal("gpu_count", node="near", value=0, data={"awaits_driver": True})
+    cluster.run(30)
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(5)
+    assert [move.to for move in ordered(cluster, "restart")[0].replace] == [None]
+
+
+def test_a_node_that_is_released_and_fails_again_counts_once_against_the_limits():
+    cluster = make_cluster()
+    for _ in range(3):
+        cluster.signal("gpu_count", node="other", value=0)
+        cluster.run(40)
+        cluster.signal("gpu_count", node="other", value=1)
+        cluster.release("other")
+        cluster.run(200)
+    assert len(ordered(cluster, "drain")) == 3
+    assert len(cluster.council.state.recovery.guard.removal_times) == 1
+
+
 REMAP = (63, "Row Remapper: New row marked for remapping, reset gpu to activate.")
 
 

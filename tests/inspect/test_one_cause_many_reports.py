@@ -94,3 +94,20 @@ def test_rank_that_completed_less_is_named(completed: int, rank: int | None) -> 
     text = "".join(nccl_timeout(n, count + 1, 76, count) for n, count in enumerate(counts))
     (found,) = findings(text)
     assert (found["fault"], found["subject"].get("rank")) == ("job.hang", rank)
+
+
+@pytest.mark.parametrize(("minute", "state"), [(1, "Outcome: failed"), (7, "Outcome: running")])
+def test_steps_after_an_exit_are_a_new_attempt_unless_they_are_stamped_before_it(minute, state):
+    def steps(first, last, minute):
+        return "".join(
+            f"2026-10-02 03:0{minute}:{step % 60:02} step {step} loss {3 - step / 400:.4f}\n"
+            for step in range(first, last)
+        )
+
+    crash = (
+        "[rank1]: torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB.\n"
+        "E1002 03:05:09.100000 70 torch/distributed/elastic/multiprocessing/api.py:1002] "
+        "failed (exitcode: 1) local_rank: 1 (pid: 91) of binary: /usr/bin/python3\n"
+    )
+    log = steps(1, 50, 0) + crash + steps(50, 300, minute)
+    assert state in CliRunner().invoke(inspect, ["-"], input=log, standalone_mode=False).stdout

@@ -89,19 +89,22 @@ def _of_messages(fields: Sequence[Field], source: Source, context: Context) -> l
 
 
 def _summarized(findings: list[Finding]) -> list[Finding]:
-    """Return one finding for each way in which the jobs of a long accounting have ended."""
+    """Return one finding for each way in which the jobs of a long accounting have ended.
+
+    Failed nodes are told apart.
+    """
     of_jobs = [found for found in findings if found.subject.job]
     if len(of_jobs) <= JOBS_LISTED:
         return findings
-    groups: dict[str | None, list[Finding]] = {}
+    groups: dict[tuple[str | None, str | None], list[Finding]] = {}
     for found in of_jobs:
-        groups.setdefault(found.data.message, []).append(found)
+        groups.setdefault((found.data.message, found.subject.node), []).append(found)
     kept = [found for found in findings if not found.subject.job]
     for first, *others in groups.values():
         ids = listed({str(found.subject.job): None for found in (first, *others)})
         summary = replace(
             first,
-            subject=Subject(),
+            subject=Subject(node=first.subject.node),
             explanation=f"{first.explanation} {len(others) + 1:,} jobs have ended so: {ids}.",
             evidence=tuple(found.evidence[0] for found in (first, *others))[:EVIDENCE_MAX],
         )

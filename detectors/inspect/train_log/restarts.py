@@ -29,6 +29,7 @@ APART_SECONDS: Final = 27 * 3600.0
 #: Lines that are searched for a time stamp.
 STAMP_LINES_MAX: Final = 50
 
+_BUFFERED_SECONDS_MAX: Final = 1500.0
 _STEP_SIGN: Final = re.compile(rb"(?:loss|acc|iter|step|epoch)\w{0,8}\W{1,12}\d")
 _DEATH_SIGN: Final = re.compile(rb"traceback \(|core dumped")
 #: Reasons for a cancellation after which Slurm may start the job again, under the same id.
@@ -134,7 +135,8 @@ class RestartFinder:
             if event.kind in ("finished", "done") and self._steps_since_exit >= STEPS_TO_RECOVER:
                 yield from self._after_exit(event.line)
             if record.step is not None or record.kind == "progress":
-                yield from self._progress(record, event.line)
+                if not (self._exit_line and self._is_from_before_end(lines[offset])):
+                    yield from self._progress(record, event.line)
             elif record.kind in STARTS:
                 is_prepared = self._end and self._end.kind == "cause" and not self._steps
                 self._has_begun_again |= not is_prepared
@@ -173,6 +175,11 @@ class RestartFinder:
         """Yield a new run: a dead one prints only a buffer of steps, and no regular end."""
         yield RunBoundary(line, "restart", after=self._exit_line)
         self._exit_line = self._steps_since_exit = 0
+
+    def _is_from_before_end(self, line: bytes) -> bool:
+        """Return whether a buffer has held a line back. A greater gap may be one of time zones."""
+        when = stamp(line.decode("utf-8", "replace"))
+        return 0 < (seconds_between(when, self._end_stamp) or 0.0) < _BUFFERED_SECONDS_MAX
 
     def _seconds_since_end(self, lines: list[bytes]) -> float:
         """Note the time of the lines up to an end, and return the time since the end before."""

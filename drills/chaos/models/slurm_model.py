@@ -401,6 +401,9 @@ class SlurmModel:
         await self._ask()
         return "#SBATCH --open-mode=append\n" * self._numbered(job).submission.spec.has_sdk + "srun"
 
+    async def comment_ended_job(self, job_id: int, text: str) -> None:
+        await self._ask()
+
     async def cancel_job(self, job: str) -> None:
         await self._ask()
         self._end(self._numbered(job), "CANCELLED")

@@ -400,7 +400,9 @@ def _read_table(text: str) -> Iterator[Field]:
             if not (job[:1].isdecimal() and re.match(r"[A-Z_]{5}", row.get("STATE", ""))):
                 raise ReportError(f"line {number} is not a row of its table")
             state = row["STATE"].split()[0].rstrip("+")
-            yield Field(f"sacct {state}: {row.get('EXITCODE', '')}", number, job=job.split(".")[0])
+            lost = node if state == "NODE_FAIL" and re.fullmatch(r"[\w.-]+", node or "") else None
+            message = f"sacct {state}: {row.get('EXITCODE', '')}"
+            yield Field(message, number, node=lost, job=job.split(".")[0])
         elif node is not None and _is_row_of_nodes(row, node):
             reason = row.get("REASON", "none")
             message = f"sinfo {row.get('STATE') or 'down'}"  # `sinfo -R` lists only such nodes

@@ -159,3 +159,9 @@ def test_the_xml_and_the_text_name_a_domain_alike(names):
     for name, value in zip(names, (7, CLUSTER), strict=True):
         gpu.add(Field(f"nvidia-smi fabric/{name}: {value}", 1))
     assert gpu.clique == f"{CLUSTER}.7"
+
+
+def test_the_summary_of_a_long_accounting_names_the_node_that_has_failed():
+    rows = "".join(f"{job}|NODE_FAIL|1:0|gn-13\n" for job in range(1, 15))
+    (found,) = findings(f"JobID|State|ExitCode|NodeList\n{rows}")
+    assert found["subject"] == {"node": "gn-13"}

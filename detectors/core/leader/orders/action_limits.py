@@ -150,7 +150,14 @@ class ActionLimiter:
     # --- counting ---
 
     def count_removal(self, nodes: Iterable[str], now: float) -> None:
-        """Count the orders that take one incident's nodes out, once in each domain."""
+        """Count the orders that take one incident's nodes out, once in each domain.
+
+        A node that has already left service within the hour does not count again.
+        """
+        offenders = self._safety.offenders
+        nodes = [node for node in nodes if not _count_since(offenders.get(node, []), now - HOUR)]
+        if not nodes:
+            return
         add_time(self.guard.removal_times, now, HOUR)
         for name in self._domains(nodes):
             add_time(self._safety.domains.setdefault(name, []), now, HOUR)

@@ -498,6 +498,19 @@ class GpuHealthRule(Rule):
             if now - self._driverless_t.setdefault(str(node), now) >= INSTALL_SECONDS:
                 advice = "check its installation, and the kernel's log"
                 self._unseen(subject, key, "no GPU driver is loaded", advice, now)
+            else:  # a suspicion, so that the node is not taken as a spare
+                piece = confirmation(now, "gpu_count", subject, "no GPU driver is loaded yet")
+                self.suspicions.suspect(
+                    "gpu.missing",
+                    subject,
+                    now=now,
+                    sure=False,
+                    evidence=(piece,),
+                    reason=piece.text,
+                    reason_code=NO_SERIES,
+                    response="watch",
+                    lasts=LASTS_SECONDS,
+                )
             return
         text = f"{count} are there"
         piece = confirmation(now, "gpu_count", subject, text)
