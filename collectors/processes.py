@@ -59,7 +59,7 @@ from outrider.base.rank_environment import (
 )
 from outrider.base.redaction import secret_values
 from outrider.base.system.linux import pidfd_open
-from outrider.model.job_keys import job_key, may_be_same
+from outrider.model.job_keys import job_key
 from outrider.signals import Signal
 
 _OUTRIDER_RUN = re.compile(r"(?:^|[/\0])outrider(?:\.cli\.shell)?\0run\0")
@@ -203,18 +203,12 @@ def of_first_user(
     """
 
     def precedence(rank: RankProcess) -> tuple[bool, bool, bool, int]:
-        is_owner = any(
-            rank.user in own and may_be_same(key, rank.job_key)
-            for key, own in (users or {}).items()
-        )
+        is_owner = rank.user in (users or {}).get(rank.job_key, ())
         return rank.root in guests, not is_owner, rank.root not in known, rank.start_ticks
 
     owners: dict[str, int] = {}
     for rank in sorted(ranks, key=precedence):
-        if not any(
-            user != rank.user and may_be_same(key, rank.job_key) for key, user in owners.items()
-        ):
-            owners[rank.job_key] = rank.user
+        owners.setdefault(rank.job_key, rank.user)
     order = attrgetter("job", "rank", "pid")
     by_user: dict[int, list[RankProcess]] = {}
     for rank in sorted(ranks, key=order):
@@ -627,9 +621,7 @@ class Processes(Collector):
         sdk_pids = {rank.pid for rank in self._update.ranks}
         jobs: dict[str, list[RankProcess]] = {}
         for rank in self._ranks.values():
-            uses_sdk = (
-                any(may_be_same(rank.job_key, key) for key in sdk_jobs) or rank.pid in sdk_pids
-            )
+            uses_sdk = rank.job_key in sdk_jobs or rank.pid in sdk_pids
             if not uses_sdk and rank.pid in self._known and self._known[rank.pid].environment:
                 jobs.setdefault(rank.job_key, []).append(rank)
         self._changes.retain(set(jobs))

@@ -8,7 +8,6 @@ or as the trainer: the rank lives as long as the wrapper, whichever of them ends
 A process that starts ranks is none itself, and neither are its other children.
 """
 
-import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -146,6 +145,11 @@ def with_pod_job(process: ProcessInfo, pods: Mapping[str, PodJob]) -> ProcessInf
     return replace(process, environment=implied | own)
 
 
+def _key_of(process: ProcessInfo) -> str:
+    launch = id_for_user(launch_of(process.environment), process.user)
+    return job_key(job_name(process.environment), launch)
+
+
 def identify_rank(process: ProcessInfo) -> RankProcess | None:
     """Return the rank that a process's environment describes, or None."""
     if not process.may_be_rank:
@@ -164,7 +168,7 @@ def identify_rank(process: ProcessInfo) -> RankProcess | None:
         attempt=start + restarts_of(environment),
         gpu=local_rank_of(environment),
         launcher=launcher,
-        launch=id_for_user(launch_of(environment), process.user, os.getuid()),
+        launch=id_for_user(launch_of(environment), process.user),
         base=start if restarts_differ_by_node(environment) else None,
         user=process.user,
     )
@@ -336,13 +340,7 @@ class ProcessTree:
         Slurm steps, the one with most tasks counts, then the busiest; the batch script comes last.
         """
         launchers = [process for process in self._processes.values() if process.is_launcher]
-        launched = {
-            (
-                launcher.user,
-                job_key(job_name(launcher.environment), launch_of(launcher.environment)),
-            )
-            for launcher in launchers
-        }
+        launched = {(launcher.user, _key_of(launcher)) for launcher in launchers}
         workers = [rank for rank in ranks if self._has(rank.pid, "TORCHELASTIC_RUN_ID")]
         launched.update((rank.user, rank.job_key) for rank in workers)
         tasks = []

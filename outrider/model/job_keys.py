@@ -2,7 +2,7 @@
 
 The id is Slurm's job id, a Kubernetes uid, one that `outrider run` makes, or else `user-UID`;
 messages call it `launch`. Ids are only compared for equality. The name is part of the key because
-one id can have several trainings, and because root's jobs may have no id. Tables inside a witness
+one id can have several trainings, and because logs and site files give no id. Tables in a witness
 use keys. What leaves it, such as a webhook or an order, has the name and the id as two fields.
 """
 
@@ -32,12 +32,9 @@ def id_of(key: str) -> str:
     return key.rpartition("@")[2].replace("%40", "@").replace("%25", "%") if "@" in key else ""
 
 
-def id_for_user(launch: str, uid: int, agent_uid: int) -> str:
-    """Return the id of a process's job. A missing one, or another user's, becomes its user's.
-
-    Root and the agent's own user keep theirs: they restart the jobs of others by name.
-    """
-    return launch if job_id_of(launch) or uid in (0, agent_uid) else f"user-{uid}"
+def id_for_user(launch: str, uid: int) -> str:
+    """Return the id of a process's job. A missing one, or another user's, becomes its user's."""
+    return launch if job_id_of(launch) else f"user-{uid}"
 
 
 def job_id_of(launch: str) -> str:

@@ -24,8 +24,8 @@ JOBSET = {"jobset.sigs.k8s.io/jobset-name": "set", "jobset.sigs.k8s.io/jobset-ui
     [
         (OWNED, {}, "llm@uid-1"),
         (OWNED, {"OUTRIDER_JOB": "own"}, "own@uid-1"),
-        ({"u": PodJob()}, {}, "run7"),
-        ({"u": PodJob()}, {"JOBSET_NAME": "set"}, "set"),
+        ({"u": PodJob()}, {}, "run7@user-0"),
+        ({"u": PodJob()}, {"JOBSET_NAME": "set"}, "set@user-0"),
         ({}, {}, None),
     ],
 )

@@ -14,12 +14,13 @@ from unittest.mock import Mock
 import pytest
 
 from collectors.agent.base.loop import EventLoop
-from collectors.agent.base.slots import NodeSlots
+from collectors.agent.base.slots import ConnectedRank, NodeSlots
 from collectors.agent.jobs import local_socket
 from collectors.agent.jobs.job_owners import JobOwners
 from collectors.agent.jobs.local_socket import Connection, LocalSocketServer
 from collectors.agent.jobs.ranks import RankManager
 from collectors.processes import RankProcess, of_first_user
+from collectors.runtime.pidfd import process_start_ticks
 from collectors.runtime.slurm_jobs import is_guest, slurm_job_of
 from outrider.signals import Signal
 
@@ -129,11 +130,20 @@ def test_a_job_without_an_id_gets_slurms_and_leaves_its_name_free(node: Node, li
 
 @pytest.mark.parametrize("lines", [as_rank, as_launcher])
 @pytest.mark.parametrize("given", [{}, {"launch": f"user-{OWNER}"}])
-def test_outside_slurm_each_user_has_his_own_job_of_a_name(node: Node, lines, given) -> None:
-    assert node.send(OTHER, "", *lines(**given)) and node.send(OWNER, "", *lines())
+@pytest.mark.parametrize("other", [OTHER, 0])
+def test_outside_slurm_each_user_has_his_own_job_of_a_name(node: Node, lines, given, other) -> None:
+    assert node.send(other, "", *lines(**given)) and node.send(OWNER, "", *lines())
     launches = [slot.rank.launch for slot in node.table]
     reported = launches or [signal.data["launch"] for signal in node.signals]
-    assert reported == [f"user-{OTHER}", f"user-{OWNER}"]
+    assert reported == [f"user-{other}", f"user-{OWNER}"]
+
+
+def test_a_rank_that_was_stored_without_an_id_keeps_one_slot(node: Node) -> None:
+    pid = os.getpid()
+    stored = ConnectedRank(job="j", slot=0, rank=0, pid=pid, start_ticks=process_start_ticks(pid))
+    node.table.assign(stored, lambda *_: None)
+    assert node.send(0, "", *as_rank())
+    assert [slot.rank.job_key for slot in node.table] == ["j@user-0"]
 
 
 def test_a_connection_whose_process_has_ended_is_refused(node: Node, tmp_path: Path) -> None:

@@ -39,12 +39,13 @@ def test_a_process_that_another_user_starts_under_a_jobs_name_is_no_rank() -> No
 
 
 @pytest.mark.parametrize("given", [{}, {"OUTRIDER_LAUNCH": "user-61001"}])
-def test_plain_jobs_of_two_users_share_a_name(given: dict[str, str]) -> None:
+@pytest.mark.parametrize("user", [61002, 0])
+def test_plain_jobs_of_two_users_share_a_name(given: dict[str, str], user: int) -> None:
     environment = {"OUTRIDER_JOB": "train", "RANK": "0"}
-    first = ProcessInfo(10, 1, 5, "python", environment | given, user=61002)
+    first = ProcessInfo(10, 1, 5, "python", environment | given, user=user)
     second = ProcessInfo(20, 1, 9, "python", environment, user=61001)
     keys = [rank.job_key for rank in select_ranks([first, second])]
-    assert keys == ["train@user-61002", "train@user-61001"]
+    assert keys == [f"train@user-{user}", "train@user-61001"]
 
 
 def test_an_old_process_that_takes_a_running_jobs_key_is_no_rank() -> None:

@@ -316,6 +316,29 @@ def test_only_its_owners_next_job_continues_one_that_is_forgotten(cluster, user,
     assert [job.continues for job in cluster.council.state.jobs.values()] == [continues, ""]
 
 
+@pytest.mark.parametrize(
+    ("user", "is_ordered", "is_replaced"), [(0, True, True), (0, False, False), (1001, True, False)]
+)
+def test_roots_job_replaces_anothers_only_as_its_ordered_restart(
+    cluster, user, is_ordered, is_replaced
+):
+    old = {"launch": "user-1000", "attempt": 1}
+    slots = {"slots": [["n1", 0]]}
+    cluster.signal("job", job="a", value=1, data=old | slots | {"user": 1000})
+    cluster.signal("step", job="a", rank=0, value=5, data=old)
+    cluster.run(2)
+    if is_ordered:
+        cluster.signal("process_exit", job="a", rank=0, value=-9, data=old)
+    cluster.run(15)
+    assert ("restart a@user-1000" in orders(cluster)) is is_ordered
+    cluster.signal("job", job="a", value=1, data={"launch": f"user-{user}", "user": user} | slots)
+    cluster.run(1)
+    outage = cluster.council.state.outages.get("a@user-1000")
+    is_awaited = outage is not None and not outage.given_up
+    assert is_awaited is (is_ordered and not is_replaced)
+    assert "a@user-1000" in cluster.council.state.jobs
+
+
 def test_a_sibling_that_pauses_on_another_gpu_is_left_alone(cluster):
     for launch, gpu in (("6", 1), ("7", 2)):
         data = {"launch": launch, "attempt": 1}

@@ -64,11 +64,12 @@ def test_each_id_has_its_own_owner_on_a_node(tmp_path):
     owners = JobOwners("boot", lambda: 0.0, tmp_path / "owners.json")
     owners.add("llm@7", 1000, os.getpid(), is_rank=True)
     restarted = JobOwners("boot", lambda: 0.0, tmp_path / "owners.json")
-    assert [restarted.users(job) for job in ("llm@7", "llm@8", "llm")] == [[1000], [], [1000]]
+    assert [restarted.users(job) for job in ("llm@7", "llm@8", "llm")] == [[1000], [], []]
 
 
-@pytest.mark.parametrize("number", [1, 2])
+@pytest.mark.parametrize("number", [1, 2, 3])
 def test_owners_of_earlier_formats_keep_their_jobs(tmp_path, number):
     stored = {"format": number, "boot": "boot", "jobs": {"llm": {"users": [1000], "seen_t": 0}}}
     (tmp_path / "owners.json").write_text(json.dumps(stored))
-    assert JobOwners("boot", lambda: 0.0, tmp_path / "owners.json").users("llm@7") == [1000]
+    owners = JobOwners("boot", lambda: 0.0, tmp_path / "owners.json")
+    assert owners.refresh() == {"llm@user-1000": [1000]}

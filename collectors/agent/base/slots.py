@@ -646,12 +646,12 @@ class NodeSlots:
         for slot in self:
             same_slot = (slot.rank.job, slot.rank.slot) == (rank.job, rank.slot)
             if (
-                slot.ended
+                (slot.ended or slot.is_of_process(rank))
                 and same_slot
                 and slot.rank.launch != rank.launch
                 and slot.rank.uid == rank.uid
             ):
-                self.drop(slot)  # of a submission before this one
+                self.drop(slot)  # of an earlier submission, or stored without an id
         known = self._slots.get(rank.key)
         if known is None or known.is_of_process(rank):
             return

@@ -1,4 +1,4 @@
-"""Track which user owns each job on this node, by its key; one without an id takes its whole name.
+"""Track which user owns each job on this node, by its key.
 
 The first user whose process is known under a key owns it: a launcher on the socket, or a rank that
 the collector `processes` has found. Another user takes part only from within such a rank, as where
@@ -19,11 +19,12 @@ import msgspec
 
 from collectors.runtime.files import replace_file
 from collectors.runtime.pidfd import process_parent, process_start_ticks, process_state
-from outrider.model.job_keys import id_of, job_key, may_be_same, name_of
+from outrider.model.job_keys import id_for_user, id_of, job_key, name_of
 from outrider.protocol.wire import UNREADABLE
 
-#: Of the file that the next agent of this boot reads. Format 1 had no ids, and 2 no guests.
-FORMAT: Final = 3
+#: Of the file that the next agent of this boot reads. Format 1 had no ids, 2 no guests, and
+#: 3 no id for root.
+FORMAT: Final = 4
 #: How long a job that has failed keeps its name without a process, seconds.
 RESTART_SECONDS: Final = 600.0
 #: Beyond so many names, the user who has most loses the oldest.
@@ -79,27 +80,28 @@ class JobOwners:
             with contextlib.suppress(OSError, *UNREADABLE):
                 stored = msgspec.json.decode(path.read_bytes(), type=_Stored)
                 if stored.format <= FORMAT and stored.boot == boot:
-                    self._jobs = {
-                        job_key(job) if stored.format == 1 else job: owner
-                        for job, owner in stored.jobs.items()
-                    }
+                    for job, owner in stored.jobs.items():
+                        key = job_key(job) if stored.format == 1 else job
+                        launch = id_for_user(id_of(key), owner.users[0])
+                        self._jobs[job_key(name_of(key), launch)] = owner
         for owner in self._jobs.values():  # they may have run until a moment ago
             if owner.processes:
                 owner.seen_t = monotonic()
 
     def users(self, job: str) -> list[int]:
         """Return the users of a job; none: its name is free."""
-        owners = filter(None, map(self._owner, self._matching(job)))
-        return list(dict.fromkeys(user for owner in owners for user in owner.users))
+        owner = self._owner(_bounded(job))
+        return [*owner.users] if owner else []
 
     def has_process(self, job: str) -> bool:
         """Return whether a known launcher or rank of a job runs."""
-        return any(_has_process(self._jobs[key]) for key in self._matching(job))
+        owner = self._jobs.get(_bounded(job))
+        return owner is not None and _has_process(owner)
 
     def is_within_rank(self, job: str, pid: int) -> bool:
         """Return whether a process is a known rank of a job, or descends from one."""
-        owners = [self._jobs[key] for key in self._matching(job)]
-        ranks = {rank: owner.processes[rank] for owner in owners for rank in owner.ranks}
+        owner = self._jobs.get(_bounded(job))
+        ranks = {rank: owner.processes[rank] for rank in owner.ranks} if owner else {}
         for _ in range(ANCESTORS_MAX):
             if pid <= 1:  # process 1 adopts the orphans of all users
                 break
@@ -138,18 +140,13 @@ class JobOwners:
 
     def set_over(self, job: str, *, is_over: bool) -> None:
         """Note whether a job has no restart to expect, should its processes end now."""
-        for owner in (self._jobs[key] for key in self._matching(job)):
-            if owner.is_over != is_over:
-                owner.is_over = is_over
-                self._save()
+        if (owner := self._jobs.get(_bounded(job))) and owner.is_over != is_over:
+            owner.is_over = is_over
+            self._save()
 
     def refresh(self) -> dict[str, list[int]]:
         """Free the names whose time is over; return job -> users of the others."""
         return {key: [*owner.users] for key in list(self._jobs) if (owner := self._owner(key))}
-
-    def _matching(self, job: str) -> list[str]:
-        job = _bounded(job)
-        return [key for key in self._jobs if may_be_same(key, job)]
 
     def _owner(self, name: str) -> _Owner | None:
         if (owner := self._jobs.get(name)) is None:

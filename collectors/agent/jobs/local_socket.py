@@ -349,8 +349,7 @@ class Connection:
             quarantined=server.is_quarantined,
             broken=server.is_broken,
         )
-        # A request for secrets has no id, and would take the name from all other users' jobs.
-        if hello.job and (hello.launch or not hello.secrets):
+        if hello.job:
             # Claim the job now, also on a spare. If another user has it, later lines are refused.
             with contextlib.suppress(ValueError):
                 self._checked(hello)
@@ -398,8 +397,8 @@ class Connection:
 
     def _checked[Message: _AboutJob](self, message: Message) -> Message:
         """Return a message with its job's id. Raises ValueError if it is refused."""
-        if launch := id_for_user(message.launch or self._slurm_job, self.uid, os.getuid()):
-            message = msgspec.structs.replace(message, launch=launch)
+        launch = id_for_user(message.launch or self._slurm_job, self.uid)
+        message = msgspec.structs.replace(message, launch=launch)
         job = message.job
         if len(job) > NAME_CHARS_MAX:
             raise ValueError(f"a job's name has at most {NAME_CHARS_MAX} characters")

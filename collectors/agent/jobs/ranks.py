@@ -26,7 +26,7 @@ from collectors.agent.jobs.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
 from collectors.runtime.slurm_jobs import is_guest
 from collectors.runtime.types import ChangeFilter, LocalRank
-from outrider.model.job_keys import id_of, job_id_of, job_key, may_be_same
+from outrider.model.job_keys import id_of, job_id_of, job_key
 from outrider.protocol.cells import METRICS, SAVING_COSTS, Command, SideCell, TrainerCell
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.protocol.local_socket.launcher import (
@@ -518,7 +518,7 @@ class RankManager:
         users = {
             slot.rank.uid
             for slot in self.table
-            if may_be_same(slot.rank.job_key, job)
+            if slot.rank.job_key == job
             and not (slot.finished or (slot.ended and slot.ended_t < since))
         }
         if uid in users:

@@ -60,7 +60,14 @@ class Successors:
             awaited = filter(known.is_brought_back, down)
             found += (*cluster.sharing_nodes(state), *filter(None, map(cluster.jobs.get, awaited)))
         others = {other.key: other for other in found if other is not state}
-        return [other for other in others.values() if other.run == state.run]
+        return [other for other in others.values() if self._is_same_run(state, other)]
+
+    def _is_same_run(self, state: JobState, other: JobState) -> bool:
+        """Return whether name and owner agree. A target may carry out a restart as root."""
+        return state.run == other.run or any(
+            new.run == f"/0/{old.name}" and self._store.known.job(old.key).restart_of(old.attempt)
+            for new, old in ((state, other), (other, state))
+        )
 
     def _replaces(self, new: JobState, old: JobState, now: float) -> bool:
         """Return whether `old` has stopped for good, and is not just a sibling in a sweep."""
