@@ -34,7 +34,7 @@ from collectors.runtime.process_tree import (
     parse_stat,
     with_pod_job,
 )
-from collectors.runtime.slurm_jobs import is_guest, slurm_job_of
+from collectors.runtime.slurm_jobs import is_member, slurm_job_of
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
@@ -192,19 +192,19 @@ def of_first_user(
     ranks: list[RankProcess],
     known: Container[int] = (),
     users: Mapping[str, list[int]] | None = None,
-    guests: Container[int] = (),
+    members: Container[int] = (),
 ) -> list[RankProcess]:
     """Return the ranks in order, without those that another user started under a job's key.
 
     Every user can start a process with the environment of a rank, and end it. An old process can
-    get that environment by `exec`, so the `users` that the agent has for a job come first, and then
-    the `known` ranks. `guests`, which run in another Slurm job than they say, come last. Of more
-    than `RANKS_MAX`, each user gets an equal share.
+    get that environment by `exec`, so the `members` of the Slurm job that the key names come first,
+    then the `users` that the agent has for it, and then the `known` ranks. Of more than
+    `RANKS_MAX`, each user gets an equal share.
     """
 
     def precedence(rank: RankProcess) -> tuple[bool, bool, bool, int]:
         is_owner = rank.user in (users or {}).get(rank.job_key, ())
-        return rank.root in guests, not is_owner, rank.root not in known, rank.start_ticks
+        return rank.root not in members, not is_owner, rank.root not in known, rank.start_ticks
 
     owners: dict[str, int] = {}
     for rank in sorted(ranks, key=precedence):
@@ -489,10 +489,10 @@ class Processes(Collector):
             processes, before, {rank.pid for rank in self._update.ranks}
         )
         self._exclude(tree.excluded)
-        guests = {
-            rank.root for rank in tree.ranks if is_guest(rank.launch, self._slurm_job(rank.root))
+        members = {
+            rank.root for rank in tree.ranks if is_member(rank.launch, self._slurm_job(rank.root))
         }
-        ranks = of_first_user(tree.ranks, before, self._update.users, guests)
+        ranks = of_first_user(tree.ranks, before, self._update.users, members)
         selected = {rank.root: rank for rank in ranks}
         for root in before.keys() - selected.keys():
             # Such as torchrun's own process, now that it has workers. An exit is reported later.

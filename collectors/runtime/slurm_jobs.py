@@ -35,6 +35,11 @@ def _job_in(process: Path) -> str:
     return found[1] if found else ""
 
 
+def is_member(launch: str, slurm_job: str) -> bool:
+    """Return whether a process runs in the Slurm job whose id it gives."""
+    return slurm_job == job_id_of(launch) != ""
+
+
 def is_guest(launch: str, slurm_job: str) -> bool:
     """Return whether a process of one Slurm job gives the id of another, as a spare does."""
     claimed = job_id_of(launch)

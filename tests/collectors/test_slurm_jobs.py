@@ -55,7 +55,7 @@ def test_only_an_id_that_slurm_can_give_to_another_job_makes_a_guest() -> None:
 def test_a_plain_job_takes_its_key_from_a_guest_that_was_there_first() -> None:
     guest = RankProcess("j", 0, pid=10, start_ticks=5, user=OTHER, launch="42")
     own = RankProcess("j", 0, pid=20, start_ticks=9, user=OWNER, launch="42")
-    assert of_first_user([guest, own], {guest.root}, {"j@42": [OTHER]}, {guest.root}) == [own]
+    assert of_first_user([guest, own], {guest.root}, {"j@42": [OTHER]}, {own.root}) == [own]
 
 
 class Node:
@@ -113,11 +113,17 @@ def as_launcher(**launch: str) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("first", [as_rank, as_launcher])
 @pytest.mark.parametrize("second", [as_rank, as_launcher])
-def test_a_job_takes_its_key_from_a_guest_that_was_there_first(node: Node, first, second) -> None:
-    assert node.send(OTHER, "41", *first(launch="42")) and node.owners.is_guest("j@42")
+@pytest.mark.parametrize("elsewhere", ["41", ""])
+def test_a_job_takes_its_key_from_any_process_outside_it(node: Node, first, second, elsewhere):
+    assert node.send(OTHER, elsewhere, *first(launch="42"))
+    assert node.owners.is_guest("j@42") is bool(elsewhere)
     assert node.send(OWNER, "42", *second(launch="42")) and not node.owners.is_guest("j@42")
-    assert not node.send(OTHER, "41", *first(launch="42"))
+    assert not node.send(OTHER, elsewhere, *first(launch="42"))
     assert OTHER not in {slot.rank.uid for slot in node.table}
+
+
+def test_a_member_does_not_take_the_key_from_another_member(node: Node) -> None:
+    assert node.send(OWNER, "42", *as_rank()) and not node.send(OTHER, "42", *as_rank())
 
 
 @pytest.mark.parametrize("lines", [as_rank, as_launcher])

@@ -5,8 +5,8 @@ the collector `processes` has found. Another user takes part only from within su
 a container's entry point gives up root before it starts the trainer. The key is free again when
 all its processes have ended: at once if the job was over, else after the time that a restart takes.
 
-A process that gives the id of another Slurm job than its own is a guest. It holds the key only
-until that job arrives, and witnesses let it only join a job of its user.
+A process outside the Slurm job whose id it gives holds the key only until a member of that job
+arrives. In another Slurm job it is a guest, which witnesses let only join a job of its user.
 """
 
 import contextlib
@@ -19,11 +19,12 @@ import msgspec
 
 from collectors.runtime.files import replace_file
 from collectors.runtime.pidfd import process_parent, process_start_ticks, process_state
+from collectors.runtime.slurm_jobs import is_guest, is_member
 from outrider.model.job_keys import id_for_user, id_of, job_key, name_of
 from outrider.protocol.wire import UNREADABLE
 
 #: Of the file that the next agent of this boot reads. Format 1 had no ids, 2 no guests, and
-#: 3 no id for root.
+#: 3 no members and no id for root.
 FORMAT: Final = 4
 #: How long a job that has failed keeps its name without a process, seconds.
 RESTART_SECONDS: Final = 600.0
@@ -47,6 +48,7 @@ class _Owner(msgspec.Struct):
         seen_t: when one of them was last seen alive, monotonic seconds.
         is_over: the job's last exit was a success, or was asked for.
         is_guest: the first of them ran in another Slurm job than the key names.
+        is_member: it ran in the one that the key names.
     """
 
     users: list[int]
@@ -55,6 +57,7 @@ class _Owner(msgspec.Struct):
     ranks: set[int] = set()
     is_over: bool = False
     is_guest: bool = False
+    is_member: bool = False
 
 
 class _Stored(msgspec.Struct):
@@ -115,16 +118,20 @@ class JobOwners:
         owner = self._jobs.get(_bounded(job))
         return owner is not None and owner.is_guest
 
-    def remove(self, job: str) -> None:
-        """Free a key at once."""
-        del self._jobs[_bounded(job)]
+    def free_for_member(self, job: str) -> bool:
+        """Free a key unless a member of its Slurm job holds it; return whether it is free."""
+        if (owner := self._jobs.get(_bounded(job))) and not owner.is_member:
+            del self._jobs[_bounded(job)]
+        return _bounded(job) not in self._jobs
 
-    def add(self, job: str, uid: int, pid: int, *, is_rank: bool, is_guest: bool = False) -> None:
+    def add(self, job: str, uid: int, pid: int, *, is_rank: bool, slurm_job: str = "") -> None:
         """Note a process that acts for a job, and whose user may do so."""
         name = _bounded(job)
         if (owner := self._jobs.get(name)) is None:
             self._make_room()
-            owner = self._jobs[name] = _Owner([], self._monotonic(), is_guest=is_guest)
+            owner = self._jobs[name] = _Owner([], self._monotonic())
+            owner.is_guest = is_guest(id_of(job), slurm_job)
+            owner.is_member = is_member(id_of(job), slurm_job)
         elif uid in owner.users and pid in owner.processes:
             return
         if uid not in owner.users:

@@ -24,9 +24,9 @@ from collectors.agent.jobs.local_socket import Connection
 from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
-from collectors.runtime.slurm_jobs import is_guest
+from collectors.runtime.slurm_jobs import is_member
 from collectors.runtime.types import ChangeFilter, LocalRank
-from outrider.model.job_keys import id_of, job_id_of, job_key
+from outrider.model.job_keys import id_of, job_key
 from outrider.protocol.cells import METRICS, SAVING_COSTS, Command, SideCell, TrainerCell
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.protocol.local_socket.launcher import (
@@ -536,16 +536,14 @@ class RankManager:
     ) -> bool:
         """Check `may_use_job`, and reserve the job for that user while the process lives.
 
-        A process of the Slurm job that the key names takes the key from a guest.
+        A process of the Slurm job that the key names takes the key from any process outside it.
         """
-        launch = id_of(job)
-        if slurm_job and slurm_job == job_id_of(launch) and self._owners.is_guest(job):
-            self._owners.remove(job)
+        if is_member(id_of(job), slurm_job) and self._owners.free_for_member(job):
             for slot in self.table:
                 if slot.rank.job_key == job and slot.rank.uid != uid:
                     self.table.drop(slot, wait=False)
         if is_allowed := self.may_use_job(job, uid, pid):
-            self._owners.add(job, uid, pid, is_rank=is_rank, is_guest=is_guest(launch, slurm_job))
+            self._owners.add(job, uid, pid, is_rank=is_rank, slurm_job=slurm_job)
         return is_allowed
 
     def on_collector_signal(self, signal: Signal) -> bool:
@@ -762,7 +760,7 @@ class RankManager:
     def _on_exit(self, slot: Slot, descriptor: int | None) -> None:
         if slot in self.table:
             self._report_progress(slot)  # the last step is reported before the exit
-        elif not self.may_use_job(slot.rank.job_key, slot.rank.uid):  # it was a guest
+        elif not self.may_use_job(slot.rank.job_key, slot.rank.uid):  # it was no member
             if descriptor is not None:
                 os.close(descriptor)
             return
