@@ -465,6 +465,7 @@ def test_secrets_are_not_recorded(start: Start, tmp_path: Path) -> None:
     install(tmp_path, a="", b="VALUE = os.getenv('HF_TOKEN')")
     script = """
         os.environ.update(HF_TOKEN="hf_abc", TOKENIZERS_PARALLELISM="false")
+        os.environ["DATA_URL"] = "https://me:" + "made-up@host/a"
         import lib_a, lib_b, glob
         folder = os.path.dirname(os.environ["OUTRIDER_LAUNCHER_NOTES"])
         paths = [p for p in glob.glob(folder + "/*") if "-imports-" in os.path.realpath(p)]
@@ -473,6 +474,7 @@ def test_secrets_are_not_recorded(start: Start, tmp_path: Path) -> None:
     ((_, record), _), ((token, _), warm) = Job(start, script).restart()
     assert (token, warm) == ("hf_abc", ["lib_a"])
     variables = [step.variables for step in ImportRecord.decode(record.encode()).steps]
+    assert "made-up" not in record
     assert "hf_abc" not in record and {"TOKENIZERS_PARALLELISM": "false"} in variables
 
 

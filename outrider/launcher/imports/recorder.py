@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec
 from types import FrameType
 
+from outrider.base.redaction import redact
 from outrider.launcher.imports import process_state
 from outrider.launcher.imports.hooks import ImportObserver, with_packages
 from outrider.launcher.imports.namespaces import Namespaces, namespace_of
@@ -109,7 +110,7 @@ class ImportRecorder(ImportObserver):
         native = process_state.differences(self._native_variables, process_state.native_variables())
         step.hidden = [name for name, value in native.items() if variables.get(name) != value]
         for name, value in process_state.differences(self._variables, variables).items():
-            if SECRET_NAME.search(name):
+            if SECRET_NAME.search(name) or (value and redact(value) != value):
                 step.hidden.append(name)
             else:
                 step.variables[name] = value
