@@ -110,3 +110,19 @@ def test_the_gpus_of_a_process_are_the_devices_that_it_has_open(monkeypatch):
     names = ["/dev/nvidiactl", "/dev/nvidia3", "/dev/nvidia-uvm", "/dev/nvidia3", "/x/dev/nvidia4"]
     monkeypatch.setattr(slots, "_open_files", lambda _: dict(enumerate(names)))
     assert open_gpus(1) == ("/dev/nvidia3",)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
+def test_replaced_areas_that_a_user_keeps_open_count_against_the_budget(tmp_path):
+    table, _ = node_with(tmp_path, areas=4)
+    admitted = 0
+    with contextlib.ExitStack() as opened:
+        for attempt in range(1, 20):
+            rank = ConnectedRank(job="j", slot=0, rank=0, attempt=attempt, copy_bytes=1, uid=65533)
+            table.assign(rank, lambda *_: None)
+            for slot in table:
+                admitted += 1
+                opened.enter_context(slot.copy.open("rb"))
+                table.drop(slot)
+    assert admitted == 5, "the budget, and the one area that is being replaced"
+    assert not table.lacks_room(rank), "they are freed once they are closed"

@@ -725,9 +725,10 @@ class NodeSlots:
         if asked > free.f_bavail * free.f_frsize:
             return f"no room for two copies of {rank.copy_bytes} bytes in {self._folder}"
         # The size of a file system in memory says nothing of what the training has left free.
-        return self._why_over_budget(rank, size)
+        # Each rank has its last area open until it gets the new one; older ones take memory too.
+        return self._why_over_budget(rank, size, sum(kept[: -max(1, rank.node_ranks)]))
 
-    def _why_over_budget(self, rank: ConnectedRank, size_bytes: int) -> str:
+    def _why_over_budget(self, rank: ConnectedRank, size_bytes: int, removed_bytes: int) -> str:
         """Judge a rank with its job's ranks that are still to come, and with their partners."""
         ranks = [slot.rank for slot in self if slot.rank.copy_bytes]
         admitted = [r for r in ranks if (r.job_key, r.attempt) == (rank.job_key, rank.attempt)]
@@ -738,7 +739,7 @@ class NodeSlots:
         pending = sum(slot.pending_bytes for slot in self)
         use = MemoryUse(self.size_bytes() + kept.size_bytes, pending + kept.pending_bytes)
         claims = (each.claim for each in (*others, *admitted, *coming))
-        more_bytes = len(coming) * size_bytes + unused_claims(claims, areas)
+        more_bytes = len(coming) * size_bytes + unused_claims(claims, areas) + removed_bytes
         user = user_share(rank, self._folder, self._partner_folder)
         return why_over_budget(more_bytes, use, free_bytes(), self._budget_bytes, user)
 
