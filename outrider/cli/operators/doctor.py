@@ -398,8 +398,7 @@ def check_secrets(checked: CheckedNode) -> Iterator[CheckResult]:
     ):
         if path and os.path.exists(path):
             files.append((what, read_all))
-            is_for_nodes = what in ("viewers' token", "metrics token")
-            if checked.is_gpu_node and not checked.local_witnesses and not is_for_nodes:
+            if checked.is_gpu_node and not checked.local_witnesses and what != "metrics token":
                 fixes[what] = f"remove {path}: a GPU node does not need it"
     for what, read in files:
         try:
@@ -971,7 +970,7 @@ def check_coverage(checked: CheckedNode) -> Iterator[CheckResult]:
         answer = Client(checked.config, HANDSHAKE_SECONDS).get("/v1/coverage", node=node)
         coverage = msgspec.convert(answer, Coverage)
     except (OutriderError, msgspec.ValidationError) as error:
-        yield CheckResult("coverage", "unknown", f"the witnesses do not report it: {error}")
+        yield CheckResult("coverage", "unknown", f"the witnesses cannot be asked: {error}")
         return
     yield CheckResult("coverage", "ok" if coverage.is_complete else "warn", coverage.headline())
     for is_blind, text in coverage.gap_lines():

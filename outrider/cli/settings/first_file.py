@@ -203,13 +203,13 @@ def init(
             " port 2379,\nas docs/how-to/witnesses.md shows, or change [ledger];\n"
             "then start the witnesses"
         )
-    shared = "viewer,metrics" + ",ca.pem,agent.pem" * answers.has_tls
+    shared = "{metrics,ca.pem,agent.pem}" if answers.has_tls else "metrics"
     store = f"umask 077; cat > {quote(secrets / 'node')}"
     enroll = [outrider_command("enroll", "NODE", config=path), "| ssh NODE", quote(store)]
     click.echo(
         f"wrote {path} ({counted(len(site.nodes), 'node')}) and {secrets}\n"
         "next: copy both to the same place on every witness. A GPU node gets the file,\n"
-        f"secrets/{{{shared}}} and a credential of its own, and no other secret:\n"
+        f"secrets/{shared} and a credential of its own, and no other secret:\n"
         f"  {' '.join(enroll)}\n"
         f"{start} and agents, and run on each machine\n"
         f"  {outrider_command('doctor', config=path.absolute())}"
