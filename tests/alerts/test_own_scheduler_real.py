@@ -106,7 +106,8 @@ async def test_the_example_receiver_brings_a_job_back_and_reports_its_end(
                 assert len(pids()) == 2
                 audited = [entry["why"] for entry in site.ask("/v1/audit?what=job_state")]
                 assert audited == [
-                    f"llm is {state}" for state in ("cancelled", "running", "pending")
+                    f"llm@user-{os.getuid()} is {state}"
+                    for state in ("cancelled", "running", "pending")
                 ]
             finally:
                 await receiver.close()

@@ -183,7 +183,8 @@ def invent_job_names(ranks: Ranks) -> None:
 
 
 def take_over_job_as_root_of_a_container(ranks: Ranks) -> None:
-    assert "another user" in hello_from_container(ranks._socket, "true", job="honest")["error"]
+    answer = hello_from_container(ranks._socket, "true", job="honest", **SAME_ID)
+    assert "another user" in answer["error"]
 
 
 def hello_from_container(socket: Path, mounts: str, **fields: Any) -> dict[str, Any]:

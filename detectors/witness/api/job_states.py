@@ -20,7 +20,7 @@ from detectors.witness.webhook_bodies import TYPES
 from detectors.witness.webhook_signatures import read_secrets, verify
 from outrider.base.errors import InputError
 from outrider.config.targets import Target
-from outrider.model.job_keys import job_key
+from outrider.model.job_keys import id_of, job_id_of, job_key, name_of
 from outrider.protocol.wire import UNREADABLE
 
 PATH: Final = "/v1/job-state"
@@ -114,8 +114,12 @@ def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
         except UNREADABLE as error:
             raise Refusal(400, "body", str(error)) from None
         ledger = routes.ledger
-        key = job_key(report.job, report.launch)
         council = read_leader_state((await ledger.leader_state()).council)
+        if not report.launch:  # it means the one job of that name to which no one has given an id
+            ids = [id_of(key) for key in council.jobs if name_of(key) == report.job]
+            if len(own := [launch for launch in ids if not job_id_of(launch)]) == 1:
+                report = msgspec.structs.replace(report, launch=own[0])
+        key = job_key(report.job, report.launch)
         if key not in council.jobs:
             raise Refusal(404, "job", f"no job {key!r} is known")
         stored = await ledger.control(SCHEDULER_VIEW, f"job/{key}")
