@@ -635,11 +635,10 @@ class Processes(Collector):
                 "synchronous": False,
                 "told_by": ranks[0].launcher,
                 "user": ranks[0].user,
+                "launch": ranks[0].launch,
             }
             if ranks[0].base is not None:
                 data["base"] = ranks[0].base
-            if ranks[0].launch:
-                data["launch"] = ranks[0].launch
             if environment.get("OUTRIDER_SNAPSHOTS") and not environment.get("OUTRIDER_AGENT"):
                 data["lacks_agent"] = True
             if owner := owner_of(environment):
@@ -733,11 +732,10 @@ class Processes(Collector):
             "seen_by": "kernel",
             "told_by": rank.launcher,
             "user": rank.user,
+            "launch": rank.launch,
         }
         if rank.base is None:
             data["attempt"] = rank.attempt
-        if rank.launch:
-            data["launch"] = rank.launch
         if rank.pod:
             data["pod"] = rank.pod
         if code in (-9, 137) and _read_oom_kills(rank.oom_file) > rank.oom_kills:

@@ -339,8 +339,7 @@ class ProcessTree:
         Where torchrun or `outrider run` starts a job's ranks, no other process is one. Of several
         Slurm steps, the one with most tasks counts, then the busiest; the batch script comes last.
         """
-        launchers = [process for process in self._processes.values() if process.is_launcher]
-        launched = {(launcher.user, _key_of(launcher)) for launcher in launchers}
+        launched = {(p.user, _key_of(p)) for p in self._processes.values() if p.is_launcher}
         workers = [rank for rank in ranks if self._has(rank.pid, "TORCHELASTIC_RUN_ID")]
         launched.update((rank.user, rank.job_key) for rank in workers)
         tasks = []

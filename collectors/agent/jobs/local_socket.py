@@ -398,11 +398,10 @@ class Connection:
     def _checked[Message: _AboutJob](self, message: Message) -> Message:
         """Return a message with its job's id. Raises ValueError if it is refused."""
         launch = id_for_user(message.launch or self._slurm_job, self.uid)
-        message = msgspec.structs.replace(message, launch=launch)
         job = message.job
         if len(job) > NAME_CHARS_MAX:
             raise ValueError(f"a job's name has at most {NAME_CHARS_MAX} characters")
-        key = job_key(job, message.launch)
+        key = job_key(job, launch)
         self._limits.use_name(key, self._server.loop.clock.monotonic())
         # Root in a container is a user like any other.
         owns_node = self.uid in (0, os.getuid()) and "/" in self._shared_folders
@@ -413,7 +412,7 @@ class Connection:
             is_allowed = handler.may_use_job(key, self.uid, self.pid)
         if not (is_allowed or owns_node):
             raise ValueError(f"ranks of another user run as job {job!r} on this node")
-        return message
+        return msgspec.structs.replace(message, launch=launch)
 
     def _within_rate(self, *buckets: TokenBucket) -> bool:
         now = self._server.loop.clock.monotonic()

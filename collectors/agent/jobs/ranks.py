@@ -653,9 +653,8 @@ class RankManager:
             "pid": report.pid,
             "seen_by": "launcher",
             "user": uid,
+            "launch": report.launch,
         }
-        if report.launch:
-            data["launch"] = report.launch
         if report.reason:
             data["reason"] = report.reason
         if report.error:
