@@ -344,8 +344,7 @@ class ScontrolApi:
         await self._run(job, program="scancel")
 
     async def comment_ended_job(self, job_id: int, text: str) -> None:
-        # Without the quotes, sacctmgr stores it in lower case.
-        words = ("modify", "job", "where", f"JobId={job_id}", "set", f'AdminComment="{text}"')
+        words = ("modify", "job", "where", f"JobId={job_id}", "set", f"AdminComment={text}")
         await self._run("--immediate", *words, program="sacctmgr")
 
     async def update(self, *words: str) -> None:
