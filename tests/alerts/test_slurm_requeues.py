@@ -135,5 +135,5 @@ echo '{"jobs": [{"job_id": 7, "job_state": "FAILED"}]}\'""",
         id="1", reason="Drain", text="", is_warning=False, nodes=(), jobs=["a@7"], owner_text="Xid"
     )
     await make_scheduler(target).record(event)
-    wanted = '--immediate modify job where JobId=7 set AdminComment=Outrider: Xid\n'
+    wanted = "--immediate modify job where JobId=7 set AdminComment=Outrider: Xid\n"
     assert (tmp_path / "words").read_text() == wanted

@@ -217,8 +217,10 @@ def test_a_high_limit_holds_too():
         policy_with(rack_actions_per_hour=100, lemon_count=100, cluster_actions_per_hour=0)
     )
     for _ in range(100):
-        assert not refusal(guard) and not guard.is_repeat_offender("n2", NOW)
+        assert not refusal(guard)
         guard.count_removal(["n2"], NOW)
+    for _ in range(100):
+        assert not guard.is_repeat_offender("n2", NOW)
         guard.count_offence("n2", NOW)
     assert refusal(guard) and guard.is_repeat_offender("n2", NOW)
 

@@ -1,6 +1,7 @@
 """Analyze tool output (kind `report`): `nvidia-smi -q`, `dcgmi diag -j`, `sinfo` and others."""
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -89,23 +90,24 @@ def _of_messages(fields: Sequence[Field], source: Source, context: Context) -> l
 
 
 def _summarized(findings: list[Finding]) -> list[Finding]:
-    """Return one finding for each way in which the jobs of a long accounting have ended.
-
-    Failed nodes are told apart.
-    """
+    """Return one finding for each way in which the jobs of a long accounting have ended."""
     of_jobs = [found for found in findings if found.subject.job]
     if len(of_jobs) <= JOBS_LISTED:
         return findings
-    groups: dict[tuple[str | None, str | None], list[Finding]] = {}
+    groups: dict[str | None, list[Finding]] = {}
     for found in of_jobs:
-        groups.setdefault((found.data.message, found.subject.node), []).append(found)
+        groups.setdefault(found.data.message, []).append(found)
     kept = [found for found in findings if not found.subject.job]
     for first, *others in groups.values():
         ids = listed({str(found.subject.job): None for found in (first, *others)})
+        text = f"{first.explanation} {len(others) + 1:,} jobs have ended so: {ids}."
+        node, count = Counter(found.subject.node for found in (first, *others)).most_common(1)[0]
+        is_of_one = count > len(others)
+        text += f" {count:,} of them ran on {node}." if node and count > 1 else ""
         summary = replace(
             first,
-            subject=Subject(node=first.subject.node),
-            explanation=f"{first.explanation} {len(others) + 1:,} jobs have ended so: {ids}.",
+            subject=Subject(node=node if is_of_one else None),
+            explanation=text,
             evidence=tuple(found.evidence[0] for found in (first, *others))[:EVIDENCE_MAX],
         )
         kept.append(summary if others else first)
