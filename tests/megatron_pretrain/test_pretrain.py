@@ -95,7 +95,7 @@ def run_and_kill(job, place, iteration, victim):
     step = iteration - 1 - (place == "step")
 
     def all_copied():
-        areas = cluster.memory.glob(f"*/slots/{job.name}.*.copy")
+        areas = cluster.memory.glob(f"*/slots/{job.name}@*.copy")
         return sum(step in CopyArea.open(path).steps() for path in areas) == WORLD
 
     def phases():

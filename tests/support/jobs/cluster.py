@@ -409,15 +409,15 @@ class Cluster:
         holders = replicas.read_holders(folder)
 
         def all_know_it():
-            slots = self.memory.glob(f"*/slots/{job.name}.*.json")
+            slots = self.memory.glob(f"*/slots/{job.name}@*.json")
             return sum(holders.copies_key in path.read_text() for path in slots) == WORLD
 
         def all_copied():
-            own = self.memory.glob(f"*/slots/{job.name}.*.copy")
+            own = self.memory.glob(f"*/slots/{job.name}@*.copy")
             return sum(step in CopyArea.open(path).steps() for path in own) == WORLD
 
         def all_arrived():
-            kept = self.memory.glob(f"*/partner/{job.name}.*.copy")
+            kept = self.memory.glob(f"*/partner/{job.name}@*.copy")
             arrived = sum(sent in CopyArea.open(path).steps() for path in kept)
             return arrived == len(holders.copied) * (2 if send_every else 1)
 
@@ -444,13 +444,13 @@ class Cluster:
             job.until(lambda: any(job.folder.glob("archive/*/*/MANIFEST.json")), "the archive")
         if fault == "moved":
             self.order(job, "copy", ranks=(victim,))
-            (copy,) = self.memory.glob(f"n{victim}/slots/{job.name}.*.copy")
+            (copy,) = self.memory.glob(f"n{victim}/slots/{job.name}@*.copy")
             last = len(job.lines(victim)) - 1
             job.until(lambda: max(CopyArea.open(copy).steps()) >= last, "the copy")
             job.nodes = [*job.nodes[1:], job.nodes[0]]
         if fault == "corrupt":
             self.order(job, "drop")
-            job.until(lambda: not any(self.memory.glob(f"*/partner/{job.name}.*")), "the order")
+            job.until(lambda: not any(self.memory.glob(f"*/partner/{job.name}@*")), "the order")
         if fault == "sigterm":
             for process in job.ranks:
                 process.terminate()
