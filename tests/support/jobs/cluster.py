@@ -417,7 +417,7 @@ class Cluster:
             return sum(step in CopyArea.open(path).steps() for path in own) == WORLD
 
         def all_arrived():
-            kept = self.memory.glob(f"*/partner/{job.name}@*.copy")
+            kept = self.memory.glob(f"*/partner/{job.name}.*.copy")
             arrived = sum(sent in CopyArea.open(path).steps() for path in kept)
             return arrived == len(holders.copied) * (2 if send_every else 1)
 
@@ -450,7 +450,7 @@ class Cluster:
             job.nodes = [*job.nodes[1:], job.nodes[0]]
         if fault == "corrupt":
             self.order(job, "drop")
-            job.until(lambda: not any(self.memory.glob(f"*/partner/{job.name}@*")), "the order")
+            job.until(lambda: not any(self.memory.glob(f"*/partner/{job.name}.*")), "the order")
         if fault == "sigterm":
             for process in job.ranks:
                 process.terminate()
