@@ -15,7 +15,7 @@ from detectors.inspect.findings import (
 from outrider.parsers.text.prefixes import seconds_between, stamp
 from outrider.signals import Signal
 
-_RECOVERY_ACTION: Final = 154
+RECOVERY_ACTION: Final = 154
 #: Between an error and the recovery action that the driver derives from it.
 _BURST_LINES: Final = 100
 _BURST_SECONDS: Final = 300.0
@@ -50,7 +50,7 @@ def merge_by_machine(found: list[Finding]) -> list[Finding]:
     groups: dict[object, list[Finding]] = {}
     for at, incident in enumerate(found):
         is_setting = incident.data.message and incident.culprit in ("node", "none", "app")
-        cause: object = _RECOVERY_ACTION if _only_asks_for_reboot(incident) else None
+        cause: object = RECOVERY_ACTION if _only_asks_for_reboot(incident) else None
         cause = incident.data.message if is_setting and incident.subject.pci else cause
         groups.setdefault(
             (cause, incident.state, incident.data.earlier) if cause else at, []
@@ -65,7 +65,7 @@ def merge_by_machine(found: list[Finding]) -> list[Finding]:
 
 
 def _only_asks_for_reboot(found: Finding) -> bool:
-    return found.repair == "reboot_node" and {xid.xid for xid in found.xids} == {_RECOVERY_ACTION}
+    return found.repair == "reboot_node" and {xid.xid for xid in found.xids} == {RECOVERY_ACTION}
 
 
 def _joined(group: list[Finding]) -> Finding:

@@ -15,13 +15,13 @@ import msgspec
 from detectors.core.rules.gpus.nvlink_errors import ECHO_SECONDS
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding
+from detectors.inspect.kernel.gpu_faults import RECOVERY_ACTION
 from detectors.inspect.signal_replay import Recording
 from outrider.parsers.text.prefixes import stamp
 from outrider.signals import Signal
 
 #: Syslog's day and time after a month in any language.
 _DAY_AND_TIME: Final = re.compile(r" (\d\d?) (\d\d):(\d\d):(\d\d)\b")
-_RECOVERY_ACTION: Final = 154
 _UNNAMED_DOMAIN: Final = "(these machines)"
 
 
@@ -46,7 +46,7 @@ def without_secondary_errors(
     if len(nodes) < 2:
         return list(found)
     lines = [line for line in xids if xids[line].node in nodes]
-    lines.sort(key=lambda line: (times[line], xids[line].value == _RECOVERY_ACTION))
+    lines.sort(key=lambda line: (times[line], xids[line].value == RECOVERY_ACTION))
     domains = dict.fromkeys(nodes, _UNNAMED_DOMAIN) | dict(context.nvlink_domains)
     recording = Recording(sorted(nodes), replace(context, nvlink_domains=domains))
     recording.lines_max = len(lines)
@@ -85,7 +85,7 @@ def without_secondary_errors(
 
 def _takes_part(found: Finding, times: Mapping[EvidenceLine, float]) -> bool:
     """Return whether a finding may be an NVLink fault or its echo."""
-    is_lone_verdict = {xid.xid for xid in found.xids} == {_RECOVERY_ACTION}
+    is_lone_verdict = {xid.xid for xid in found.xids} == {RECOVERY_ACTION}
     if found.fault == "gpu.ecc_contained" or (found.fault == "gpu.other" and is_lone_verdict):
         return times[found.evidence[0]] > 0
     return found.fault in ("gpu.nvlink", "node.fabric", "gpu.fallen_off_bus")

@@ -66,7 +66,7 @@ _FABRIC: Final[dict[str, dict[str, str]]] = {
     "health/partition_assigned": {"true": "", "yes": "", "false": "no_partition"},
     "health/global_fabric_manager_state": {"connected": "", "disconnected": "manager_disconnected"},
 }
-_OF_RACKS: Final = re.compile(r"\bGB[23]00\b")
+_MULTI_NODE_NVLINK_MODELS: Final = re.compile(r"\bGB[23]00\b")
 _NAME_AND_VALUE: Final = re.compile(r"\b((?:[A-Z][A-Za-z]{1,20} ){1,5}) *: (.{1,40}?)\s*$")
 _NUMBER: Final = re.compile(r"\d{1,20}(?!\d)")
 
@@ -80,14 +80,14 @@ class SmiGpu:
         notable: the fields that a finding may rest on, by their keys in the data.
         domain: the fields that name its NVLink domain.
         unknown: fields on its health whose values are not known.
-        is_of_rack: GPUs of its model usually are in a fabric.
+        expects_fabric: GPUs of its model usually are in a fabric.
     """
 
     data: dict[str, dict[str, Any]] = field(default_factory=dict)
     notable: list[tuple[str, Field]] = field(default_factory=list)
     domain: dict[str, str] = field(default_factory=dict)
     unknown: list[Field] = field(default_factory=list)
-    is_of_rack: bool = False
+    expects_fabric: bool = False
 
     @property
     def clique(self) -> str | None:
@@ -106,9 +106,9 @@ class SmiGpu:
         ):
             self._set("gpu_state", "error", _WORDS_OF_ERRORS.get(value, "unknown"), line)
         elif value in _NO_VALUE:
-            self.unknown += [line] * (path == "fabric/state" and self.is_of_rack)
+            self.unknown += [line] * (path == "fabric/state" and self.expects_fabric)
         elif path == "product_name":
-            self.is_of_rack = _OF_RACKS.search(text) is not None
+            self.expects_fabric = _MULTI_NODE_NVLINK_MODELS.search(text) is not None
         elif (name := path.lower()) in ("fabric/clusteruuid", "fabric/cliqueid"):
             self.domain[name.removeprefix("fabric/")] = value.split()[0]
         elif (

@@ -130,7 +130,8 @@ class NodeSuspects:
         for state in sorted(jobs, key=lambda state: -state.attempt_start_t):
             if state.key in failed:
                 in_a_row.add(users[state.key])
-                crashed.update([users[state.key]] * (failed[state.key] in _CRASHES))
+                if failed[state.key] in _CRASHES:
+                    crashed.add(users[state.key])
             elif state.has_no_ranks or now >= state.attempt_start_t + STARTED_SECONDS:
                 break
         drained = sum(row.reason == NAMED for row in self._known.nodes.values())
