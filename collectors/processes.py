@@ -643,6 +643,8 @@ class Processes(Collector):
                 data["lacks_agent"] = True
             if owner := owner_of(environment):
                 data["owner"] = owner
+            if any(self._tree.is_in_script(rank.pid) for rank in ranks):
+                data["in_script"] = True
             placements = _rank_placement(self.context.node, environment, sorted(current.items()))
             if placements and self._changes.is_due(job, (attempt, placements, data["user"]), now):
                 signals.append(

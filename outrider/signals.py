@@ -954,6 +954,7 @@ class JobPayload(Payload):
         requests_nodes: its launchers ask the scheduler for a node in place of one that they lose.
         fast_start: the attempt uses standbys or received caches on the reporting node.
         lacks_agent: its ranks' variables name a folder for the SDK, but no agent.
+        in_script: a process of the job waits for its ranks, and may have work left after them.
         is_guest: on the reporting node it runs in another Slurm job than its id names.
     """
 
@@ -973,6 +974,7 @@ class JobPayload(Payload):
     requests_nodes: bool = False
     fast_start: bool = False
     lacks_agent: bool = False
+    in_script: bool = False
     is_guest: bool = False
 
 

@@ -28,26 +28,14 @@ from outrider.base.rank_environment import (
 from outrider.model.job_keys import id_for_user, job_key
 from outrider.protocol.pod_jobs import PodJob
 
+#: Programs that end with the one that they run. A batch script may not, but Slurm has its text.
+_STARTERS: Final = frozenset(
+    {"srun", "slurmstepd", "slurm_script", "mpirun", "orted", "prterun"}
+    | {"env", "tini", "dumb-init", "sudo"}
+)
 #: Programs that only run others, and so never show which job a rank belongs to. One that is missing
 #: here is taken for the rank's program, and still hides the helpers below it.
-WRAPPERS: Final = frozenset(
-    {
-        "bash",
-        "sh",
-        "dash",
-        "zsh",
-        "srun",
-        "slurmstepd",
-        "slurm_script",
-        "env",
-        "tini",
-        "dumb-init",
-        "mpirun",
-        "orted",
-        "prterun",
-        "sudo",
-    }
-)
+WRAPPERS: Final = _STARTERS | {"bash", "sh", "dash", "zsh"}
 
 
 @dataclass(frozen=True)
@@ -231,6 +219,21 @@ class ProcessTree:
         return pid in others or any(
             ancestor.pid == pid for other in known for ancestor in self._ancestors(other)
         )
+
+    def is_in_script(self, pid: int) -> bool:
+        """Return whether a shell or another program of the job waits for a rank or its torchrun.
+
+        Such a parent shares its child's process group, which a scheduler's daemon does not.
+        """
+        if pid not in self._processes:
+            return False
+        above = list(self._ancestors(pid))
+        groups = {self._processes[pid].group}
+        torchrun = next((ancestor for ancestor in above if not ancestor.is_wrapper), None)
+        if torchrun and self._has(pid, "TORCHELASTIC_RUN_ID"):
+            groups.add(torchrun.group)
+            above.remove(torchrun)
+        return any(p.group and p.group in groups and p.command not in _STARTERS for p in above)
 
     def _ancestors(self, pid: int) -> Iterator[ProcessInfo]:
         """Yield the parent, its parent and so on. Reused pids may form a loop."""

@@ -16,6 +16,7 @@ from collectors.processes import DISCOVERY_SECONDS, Processes
 from collectors.runtime.pidfd import process_state
 from collectors.runtime.process_tree import ProcessInfo, ProcessTree
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
+from detectors.witness.intake.job_membership import JobAssembler
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
 
@@ -255,3 +256,45 @@ def test_a_subprocess_of_a_launchers_rank_is_not_reported(node: Node) -> None:
     node.see("helper")
     node.end("helper")
     assert node.signals == []
+
+
+#: Runs a command to its end. As torchrun, it gives it a worker's variables and a session.
+PARENT = """
+import os, subprocess, sys
+role, *command = sys.argv[1:]
+variables = {"RANK": "0", "WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "none"}
+worker = variables if role == "torchrun" else {}
+subprocess.run(command, env=os.environ | worker, start_new_session=bool(worker))
+"""
+TRAINER = f"{RUN_PROGRAM} trainer 0"
+TORCHRUN = f"{sys.executable} -S parent.py torchrun"
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("command", "in_script"),
+    [
+        (f"exec {TRAINER}", False),
+        (f"{TRAINER}; cp a b", True),
+        (f"true; exec {TORCHRUN} {TRAINER}", False),
+        (f"{TORCHRUN} {TRAINER}; cp a b", True),
+        (f"exec {TORCHRUN} bash -c '{TRAINER}; cp a b'", True),
+        (f"exec {sys.executable} -S parent.py pipeline {TORCHRUN} {TRAINER}", True),
+    ],
+    ids=["rank", "shell", "torchrun", "shell above it", "shell below it", "program above it"],
+)
+def test_a_job_is_reported_with_the_script_that_waits_for_it(node, command, in_script):
+    (node.folder / "parent.py").write_text(PARENT)
+    variables = {} if TORCHRUN in command else {"RANK": "0", "WORLD_SIZE": "1"}
+    node.start("bash", "-c", command, **variables)
+    node.see("trainer")
+    (report,) = (signal for signal in node.signals if signal.kind == "job")
+    assert report.data.get("in_script", False) == in_script
+
+
+def test_a_script_on_one_node_counts_for_the_whole_job():
+    assembler = JobAssembler()
+    for rank, extra in enumerate([{"in_script": True}, {}]):
+        data = {"members": [[rank, 0]], "world": 2, **extra}
+        job = assembler.add(Signal(t=0.0, kind="job", node=f"n{rank}", job="j", value=1, data=data))
+    assert job.data["in_script"]

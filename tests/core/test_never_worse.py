@@ -23,9 +23,9 @@ def send(cluster, kind, job, value=None, rank=None, node="n1", **data):
     cluster.signal(kind, job="a", node=node, value=value, rank=rank, source="processes", data=data)
 
 
-def start(cluster, job="7", nodes=("n1",), user=1000):
+def start(cluster, job="7", nodes=("n1",), user=1000, **data):
     slots = [[node, 0] for node in nodes]
-    send(cluster, "job", job, 1, node=nodes[0], slots=slots, synchronous=False, user=user)
+    send(cluster, "job", job, 1, node=nodes[0], slots=slots, synchronous=False, user=user, **data)
     cluster.run(1)
 
 
@@ -179,6 +179,17 @@ def test_a_stuck_job_gets_no_order_if_its_owner_forbids_a_requeue(cluster, can_r
     send(cluster, "process_exit", "7", 1, rank=0)
     wait_in_collective(cluster, "n2")
     assert ("restart" in orders(cluster)) == can_restart
+
+
+@pytest.mark.parametrize("in_script", [False, True])
+def test_a_stuck_job_gets_no_order_if_a_script_waits_for_its_ranks(cluster, in_script):
+    start(cluster, "7", ["n1", "n2"], in_script=in_script)
+    set_port(cluster, "down")
+    cluster.run(5)
+    send(cluster, "process_exit", "7", 1, rank=0)
+    wait_in_collective(cluster, "n2")
+    assert "drain" in orders(cluster)
+    assert ("restart" in orders(cluster)) != in_script
 
 
 def test_a_node_that_a_job_with_the_sdk_has_left_opens_after_a_probation(cluster):

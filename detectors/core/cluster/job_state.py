@@ -78,6 +78,8 @@ class JobState:
         self.requests_nodes = False
         #: The last attempt that has used standbys or received caches.
         self.fast_attempt = -1
+        #: A process of the job waits for its ranks, and may have work left after them.
+        self.in_script = False
         #: The step of its newest snapshot; -1: none is known.
         self.committed_step = -1
         self.set_members(job)

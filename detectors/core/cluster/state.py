@@ -318,6 +318,7 @@ class ClusterState:
             self.count("old attempt")
             return None
         state.is_adopted &= signal.source == "processes"
+        state.in_script |= payload.in_script
         if payload.launcher:
             fence = payload.fence or state.described.fence
             state.described = DescribedStart(attempt, fence, t)

@@ -2,7 +2,7 @@
 
 Most processes end by themselves on a broken part, and their script then copies its results or
 begins the next trial. One that lives on may be a notebook, or may save. So a job is stuck only if
-its other GPUs wait in a collective.
+its other GPUs wait in a collective, and no script waits for its ranks.
 """
 
 from collections.abc import Iterator
@@ -67,7 +67,7 @@ class StuckJobs(Rule):
     def stuck_since(self, state: JobState, now: float) -> float | None:
         """Return since when a job is stuck; None: it has ended, or may go on."""
         faults = self._faults.get(state.key)
-        if not faults or state.outcome is not None or not state.is_plain:
+        if not faults or state.outcome is not None or not state.is_plain or state.in_script:
             return None
         times = [fault.t for fault in faults.values() if fault.is_hit or state.failed_t is not None]
         if not times:

@@ -53,6 +53,7 @@ class _Membership:
         reported_t: node -> when it last reported them.
         attempts: node -> restarts counted there since `start`; `total`: their sum.
         has_sdk: a rank has reported itself, and was not only found among the processes.
+        in_script: any node has reported that.
         pending: the newest change, published after the pause.
     """
 
@@ -67,6 +68,7 @@ class _Membership:
     total: int = 0
     changed: bool = True
     has_sdk: bool = False
+    in_script: bool = False
     published_t: float = float("-inf")
     pending: Signal | None = None
 
@@ -120,6 +122,8 @@ class _Membership:
         }
         data["slots"] = [list(self.locations[rank]) for rank in range(self.world)]
         data["attempt"] = self.attempt
+        if self.in_script:
+            data["in_script"] = True
         source = "agent" if self.has_sdk else signal.source
         return msgspec.structs.replace(signal, value=self.attempt, data=data, source=source)
 
@@ -177,6 +181,8 @@ class JobAssembler:
         self._jobs.move_to_end(key)
         if signal.source == "agent" and not job.has_sdk:
             job.has_sdk = job.changed = True
+        if signal.data.get("in_script") and not job.in_script:
+            job.in_script = job.changed = True
         job.update(signal.node, members, attempt - start)
         job.reported_t[signal.node] = signal.t
         is_due = job.changed or signal.t - job.published_t >= REFRESH_SECONDS
@@ -211,7 +217,7 @@ class JobAssembler:
         """Forget a job's old ranks. A node that has reported since theirs ended has new ones."""
         if (old := self._jobs.pop(job, None)) is None:
             return
-        new = _Membership(old.world, old.start, reporter=old.reporter)
+        new = _Membership(old.world, old.start, reporter=old.reporter, in_script=old.in_script)
         for node, t in old.reported_t.items():
             if t > ended_t.get(node, t):
                 new.update(node, old.nodes[node], old.attempts[node])
