@@ -152,6 +152,15 @@ def test_a_port_that_stays_down_closes_its_node_until_it_is_up(cluster, nodes):
     assert orders(cluster) == ["drain", "release"]
 
 
+def test_a_node_that_falls_silent_again_and_again_opens_after_a_probation(cluster):
+    for seconds in (1000, 1000, PROBATION_SECONDS - 10):  # too far apart for `node.unstable`
+        cut(cluster, 60)
+        mend(cluster, seconds)
+    assert orders(cluster) == ["drain", "release", "drain", "release", "drain"]
+    cluster.run(60)
+    assert orders(cluster)[5:] == ["release"]
+
+
 def test_a_port_that_was_never_up_closes_no_node(cluster):
     set_port(cluster, "down", was_up=False)
     cluster.run(200)

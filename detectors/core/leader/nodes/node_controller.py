@@ -61,7 +61,8 @@ REPEAT_SECONDS: Final = 120.0
 #: Failures that show that no scheduler has the node.
 _NOTHING_TO_TELL: Final = frozenset({"no_target", "no_such_node", "not_supported"})
 _REMOVALS: Final = ("quarantine", "drain")
-#: For how long a sign must have been gone, seconds; the second, if a job has moved for it.
+#: For how long a sign must have been gone, seconds; the second, if a job has moved for it,
+#: or the node is a repeat offender.
 STEADY_SECONDS: Final = 30.0
 PROBATION_SECONDS: Final = 600.0
 
@@ -389,7 +390,7 @@ class NodeController:
         return decisions
 
     def reopen(self, now: float) -> list[Decision]:
-        """Release the nodes whose signs have gone. A repeat offender waits for a person."""
+        """Release the nodes whose signs have gone."""
         ordered, limiter = self._ordered, self._gate.limiter
         out = sorted((ordered.drained | ordered.quarantined).keys() - self._known.repairs)
         self._sign_t = {
@@ -400,9 +401,10 @@ class NodeController:
             node
             for node, sign_t in self._sign_t.items()
             if sign_t < now
-            and all(self._is_over(fault, sign_t, now) for fault in self._store.faults_of(node))
+            and all(
+                self._is_over(node, fault, sign_t, now) for fault in self._store.faults_of(node)
+            )
             and not (limiter.guard.paused or limiter.maintained((), [node]))
-            and not limiter.is_repeat_offender(node, now)
         ]
         why = "the sign for which it was drained has gone"
         return [change for node in nodes for change in self.release(node, "Outrider", why, now)]
@@ -428,12 +430,15 @@ class NodeController:
         is_open = fault.state in OPEN and not has_restart
         return is_open or any(self._lifecycle.vote_table.is_suspected(k, now) for k in fault.keys)
 
-    def _is_over(self, fault: Incident, sign_t: float, now: float) -> bool:
+    def _is_over(self, node: str, fault: Incident, sign_t: float, now: float) -> bool:
         if fault.fault == "node.repeated_failures":  # only jobs could show that it has gone
             return fault.id in self._store.disproved or now >= fault.opened_t + HOUR
+        is_repeated = self._gate.limiter.is_repeat_offender(node, now)
+        if is_repeated and fault.fault in CRASHES:
+            return False
         hit = filter(None, map(self._store.cluster.jobs.get, fault.jobs))
         has_left = self._store.restart_ordered(fault) and not all(map(self._store.is_plain, hit))
-        seconds = PROBATION_SECONDS if has_left else STEADY_SECONDS
+        seconds = PROBATION_SECONDS if has_left or is_repeated else STEADY_SECONDS
         return now >= max(sign_t, fault.changed_t) + seconds
 
     def release_deleted(self, now: float) -> list[Decision]:
