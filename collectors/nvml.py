@@ -9,14 +9,13 @@ Source: NVIDIA's NVML API reference.
 
 import contextlib
 import ctypes
-import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final
 
 import msgspec
 
-from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, InstalledGpu
+from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, InstalledGpu, count_on_bus
 from collectors.runtime.gpu_users import GpuUsers
 from collectors.runtime.nvlink_fabric import read_fabric
 from collectors.runtime.types import (
@@ -36,7 +35,7 @@ from outrider.parsers.gpu_fabric import fabric_problems
 from outrider.parsers.scrapes.dcgm import REASONS
 from outrider.signals import Signal
 
-#: No machine has more GPUs.
+#: No machine has more GPUs; a higher number counts shares.
 GPUS_MAX: Final = 16
 #: `NVML_NVLINK_MAX_LINKS`. The reading ends at the first link that a GPU does not have.
 LINKS_MAX = 36
@@ -475,10 +474,10 @@ class Nvml(Collector):
         self._reader.watch_events()
 
     def _expected(self) -> int:
-        configured, known = self.context.gpus, len(self._inventory.all())
-        # In Kubernetes the number may be a node's capacity, which counts the shares of each GPU.
-        is_multiple = "KUBERNETES_SERVICE_HOST" in os.environ and known and not configured % known
-        return known if known and (is_multiple or configured > GPUS_MAX) else configured or known
+        if 0 < self.context.gpus <= GPUS_MAX:
+            return self.context.gpus
+        on_bus = count_on_bus(self.context.section.sysfs_root)
+        return max(len(self._inventory.all()), on_bus) or self.context.gpus
 
     def _read_without_driver(self, error: NoDriverError, now: float) -> Outcome:
         """Report that no GPU is seen if the node should have some; that is a fact, not an error."""

@@ -9,7 +9,7 @@ from typing import TypedDict
 
 import msgspec
 
-from collectors.runtime.files import replace_file
+from collectors.runtime.files import list_folder, read_text, replace_file
 from outrider.base.pci_addresses import normal_pci
 from outrider.protocol.wire import UNREADABLE
 
@@ -34,6 +34,27 @@ class InstalledGpu(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _decode_gpus = msgspec.json.Decoder(list[InstalledGpu]).decode
+
+
+def count_on_bus(sysfs_root: str) -> int:
+    """Return how many GPUs the PCI bus has for NVIDIA's driver, whether they work or not.
+
+    A failed probe leaves a GPU without a driver, so those of a model that the driver has count
+    too. Virtual functions do not, nor GPUs that are passed to a virtual machine.
+    """
+    bus = Path(sysfs_root, "bus/pci")
+
+    def model(address: str) -> tuple[str | None, ...]:
+        return tuple(read_text(bus / "devices" / address / name) for name in ("vendor", "device"))
+
+    bound = {name for name in list_folder(bus / "drivers/nvidia") if ":" in name}
+    models = set(map(model, bound))
+    return sum(
+        (name in bound or not (bus / "devices" / name / "driver").exists())
+        and model(name) in models
+        and not (bus / "devices" / name / "physfn").exists()
+        for name in (list_folder(bus / "devices") if bound else ())
+    )
 
 
 class GpuInventory:

@@ -44,7 +44,7 @@ class Bench:
         self.now = 0.0
 
     def start(self, expected: int = 0) -> Nvml:
-        section = CollectorsSection(nvml_library=str(self.library))
+        section = CollectorsSection(nvml_library=str(self.library), sysfs_root=str(self.folder))
         context = CollectorContext(
             node="n1", boot="b1", state_dir=str(self.folder), section=section, gpus=expected
         )
@@ -373,13 +373,43 @@ def test_the_gpus_of_a_ranks_children_are_its_own(tmp_path: Path) -> None:
     ]
 
 
+def plug_in(root, number, driver="nvidia", model="0x2330", *, is_virtual=False):
+    address = f"0000:{number:02x}:00.0"
+    folder = root / "bus/pci/devices" / address
+    folder.mkdir(parents=True)
+    (folder / "vendor").write_text("0x10de\n")
+    (folder / "device").write_text(f"{model}\n")
+    if is_virtual:
+        (folder / "physfn").mkdir()
+    if driver:
+        (root / "bus/pci/drivers" / driver / address).mkdir(parents=True)
+        (folder / "driver").symlink_to(root / "bus/pci/drivers" / driver)
+
+
+@pytest.mark.parametrize("configured", [0, 20, 56])
 @pytest.mark.parametrize(
-    ("configured", "in_pod", "expected"),
-    [(32, False, 8), (20, True, 8), (16, True, 8), (16, False, 16)],
+    ("ninth", "expected"),
+    [
+        ({}, 9),
+        ({"driver": None}, 9),
+        ({"driver": "vfio-pci"}, 8),
+        ({"driver": None, "model": "0x128b"}, 8),
+        ({"is_virtual": True}, 8),
+    ],
 )
-def test_shares_are_not_expected_as_gpus(bench, monkeypatch, configured, in_pod, expected):
-    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    if in_pod:
-        monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+def test_the_bus_shows_a_gpu_that_was_lost_before_the_start(bench, configured, ninth, expected):
+    for number in range(8):
+        plug_in(bench.folder, number)
+    plug_in(bench.folder, 8, **ninth)
+    bench.start(expected=configured)
+    (count,) = bench.of(bench.read(), "gpu_count")
+    assert (count.value, count.data["expected"]) == (8, expected)
+
+
+@pytest.mark.parametrize(("configured", "expected"), [(32, 8), (16, 16)])
+def test_a_configured_number_is_expected_unless_no_machine_has_it(
+    bench, monkeypatch, configured, expected
+):
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     bench.start(expected=configured)
     assert bench.of(bench.read(), "gpu_count")[0].data["expected"] == expected

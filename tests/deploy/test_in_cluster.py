@@ -130,6 +130,14 @@ def test_lower_capacity_is_no_change_and_a_higher_one_is(tmp_path: Path) -> None
     assert tomllib.loads(out.read_text())["fleet"]["nodes"][0]["gpus"] == 8
 
 
+@pytest.mark.parametrize(("labels", "gpus"), [({}, 0), ({"nvidia.com/gpu.count": "8"}, 8)])
+def test_an_agent_gets_no_capacity_that_may_count_shares(tmp_path: Path, labels, gpus) -> None:
+    base, out = tmp_path / "base.toml", tmp_path / "out.toml"
+    base.write_text('[site]\nname = "k"\n')
+    in_cluster.write_configuration(base, out, listed(16, n0=labels), for_agent=True)
+    assert tomllib.loads(out.read_text())["fleet"]["nodes"][0].get("gpus", 0) == gpus
+
+
 def test_labelled_nodes_are_spares(tmp_path: Path) -> None:
     base, out = tmp_path / "base.toml", tmp_path / "out.toml"
     base.write_text('[site]\nname = "k"\n')

@@ -413,7 +413,9 @@ def _slurm_nodes() -> DiscoveredSite:
     if not text.strip():
         return DiscoveredSite()
     site = slurm.read(text, "scontrol show nodes")
-    with_gpus = {name: node for name, node in site.nodes.items() if node.gpus}
+    # A node with MIG has GPUs, but Slurm does not give their number.
+    named = set(re.findall(r"NodeName=(\S+) .*\bGres=\S*gpu", text))
+    with_gpus = {name: node for name, node in site.nodes.items() if name in named}
     site.nodes = with_gpus or site.nodes
     if "SwitchName=" in (topology := scontrol("show", "topology")):
         network = slurm.read(topology, "scontrol show topology")

@@ -92,8 +92,13 @@ def _request_credential(member: Member, token: str) -> NodeCredential:
     return NodeCredential.from_line(body["credential"])
 
 
-def write_configuration(base: Path, out: Path, nodes: JsonObject) -> bool:
+def write_configuration(
+    base: Path, out: Path, nodes: JsonObject, *, for_agent: bool = False
+) -> bool:
     """Write the base configuration with the nodes as its `[fleet]`; return whether it changed.
+
+    Args:
+        for_agent: leave a number of GPUs out unless a label gives it; the agent then counts them.
 
     Raises:
         InputError: the base cannot be read or has a `[fleet]` of its own, or there is no node
@@ -102,7 +107,7 @@ def write_configuration(base: Path, out: Path, nodes: JsonObject) -> bool:
     text = read_text(base)
     if any(line.startswith(("[fleet", "[[fleet")) for line in text.splitlines()):
         raise InputError("is read from Kubernetes: take it out", file=str(base), key="fleet")
-    fleet = kubernetes.read(nodes, "the Kubernetes API").to_fleet()
+    fleet = kubernetes.read(nodes, "the Kubernetes API", uses_capacity=not for_agent).to_fleet()
     if not fleet.nodes and not out.exists():
         raise InputError("no node of the cluster matches", key="--selector")
     before = out.read_text(encoding="utf-8") if out.exists() else ""
@@ -180,7 +185,7 @@ def in_cluster(
     while True:
         try:
             watch.read_all()
-            write_configuration(base, out, watch.nodes())
+            write_configuration(base, out, watch.nodes(), for_agent=bool(node))
             break
         except OSError as error:
             if time.monotonic() > deadline:
@@ -195,7 +200,9 @@ def in_cluster(
             return False
         watch.has_news.clear()
         try:
-            return write_configuration(base, out, watch.nodes()) and not follows
+            return (
+                write_configuration(base, out, watch.nodes(), for_agent=bool(node)) and not follows
+            )
         except (OSError, InputError) as error:  # the known nodes are better than none
             click.echo(f"outrider: the fleet stays as it is: {error}", err=True)
             return False

@@ -32,14 +32,18 @@ _NUMBER = re.compile(r"[0-9]{1,4}")
 _GPU_RESOURCES = ("nvidia.com/gpu", "amd.com/gpu")
 
 
-def read(content: Any, file: str) -> DiscoveredSite:
-    """Read a list of nodes, or a single one."""
+def read(content: Any, file: str, *, uses_capacity: bool = True) -> DiscoveredSite:
+    """Read a list of nodes, or a single one.
+
+    Args:
+        uses_capacity: take it for the GPUs of a node without labels, though it may count shares.
+    """
     items = content.get("items", [content]) if isinstance(content, dict) else content
     if not isinstance(items, list):
         raise InputError("must be a list of nodes", file=file, key="items")
     site = DiscoveredSite()
     for index, item in enumerate(items):
-        _node(item, f"items[{index}]", file, site)
+        _node(item, f"items[{index}]", file, site, uses_capacity=uses_capacity)
     if len({node.power for node in site.nodes.values()}) == 1:
         # A zone that all nodes share distinguishes none.
         for name, node in site.nodes.items():
@@ -47,7 +51,9 @@ def read(content: Any, file: str) -> DiscoveredSite:
     return site
 
 
-def _node(item: Any, location: str, file: str, site: DiscoveredSite) -> None:
+def _node(
+    item: Any, location: str, file: str, site: DiscoveredSite, *, uses_capacity: bool
+) -> None:
     def table(value: Any, key: str) -> JsonObject:
         if not isinstance(value, dict):
             raise InputError("must be an object", file=file, key=f"{location}.{key}".rstrip("."))
@@ -84,7 +90,7 @@ def _node(item: Any, location: str, file: str, site: DiscoveredSite) -> None:
         switch=tiers[0] if tiers else None,
         address=next((address for address in internal if isinstance(address, str)), None),
         nvlink_domain=_first(labels, _DOMAIN),
-        gpus=_whole_gpus(_gpu_count(capacity, location, file), capacity, labels),
+        gpus=_whole_gpus(_gpu_count(capacity, location, file) * uses_capacity, capacity, labels),
     )
     site.links |= {(lower, upper) for lower, upper in pairwise(tiers) if lower != upper}
 
