@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from detectors.core.cluster.nvlink_domains import NvlinkDomains
 from detectors.inspect.command import inspect
-from drills.harness.core_cluster import Cluster
+from drills.harness.core_cluster import WITNESSES, Cluster
 from outrider.config.policy import Policy
 from outrider.model.fleet import Fleet, Job, Node
 
@@ -151,18 +151,38 @@ def test_a_gpu_that_was_lost_days_ago_restarts_no_job():
     assert (removed(cluster), ordered(cluster, "restart")) == ({"n3"}, [])
 
 
-def test_peers_that_ask_for_a_reset_are_paged_only_if_that_outlasts_the_fault():
+@pytest.mark.parametrize("state", [{"recovery_action": 1}, {"fabric": ["route_unhealthy"]}])
+@pytest.mark.parametrize("failed", [["n3"], []])
+@pytest.mark.parametrize("showing", [RACK, ["n1"], [*RACK, "near"]])
+def test_what_peers_show_after_a_fault_is_part_of_it_while_it_lasts(showing, failed, state):
     cluster = make_cluster()
     for node in RACK:
-        for line in [LINK_DOWN] if node == "n3" else [LOST_PACKETS, TEARDOWN]:
+        for line in [LINK_DOWN] if node in failed else [LOST_PACKETS, TEARDOWN]:
             log(cluster, node, line)
-    counts = []
-    for _ in range(12):
-        for node in RACK:
-            cluster.signal("gpu_state", node=node, gpu=0, data={"recovery_action": 1})
-        cluster.run(60)
-        counts.append(len(confirmed(cluster)))
-    assert (counts[8], counts[-1], removed(cluster)) == (1, 2, {"n3"})
+
+    def show(minutes):
+        for _ in range(minutes):
+            for node in showing:
+                cluster.signal("gpu_state", node=node, gpu=0, data=state)
+            cluster.run(60)
+
+    show(25)
+    assert (len(confirmed(cluster)), removed(cluster)) == (1, set(failed))
+    (incident,) = cluster.council.open.values()
+    assert ("may need a reset too" in incident.explanation) == bool(failed)
+    cluster.run(700)
+    show(4)
+    assert len(confirmed(cluster)) == 2
+
+
+def test_lost_packets_of_one_node_name_it_and_its_own_switches():
+    cluster = make_cluster(source=None)
+    for line in (LOST_PACKETS, TEARDOWN):
+        log(cluster, "n2", line)
+    cluster.run(10)
+    (incident,) = cluster.council.open.values()
+    assert "GPUs of n2" in incident.explanation and "own switches" in incident.explanation
+    assert not removed(cluster)
 
 
 def test_a_gpu_that_alone_needs_a_reset_after_lost_packets_is_named():
@@ -211,6 +231,15 @@ def test_a_spare_is_taken_only_from_the_domain_of_the_job(source, spares, chosen
     (restart,) = ordered(cluster, "restart")
     assert [move.to for move in restart.replace] == [chosen]
     assert ("no spare is in its NVLink domain a" in restart.reason) == (chosen is None)
+
+
+def test_restarted_witnesses_know_the_domains_before_any_gpu_is_read_again():
+    cluster = make_cluster()
+    cluster.restart(*WITNESSES)
+    cluster.change_leader()
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(5)
+    assert [move.to for move in ordered(cluster, "restart")[0].replace] == ["near"]
 
 
 def test_a_fault_that_returns_on_a_drained_node_continues_its_incident():

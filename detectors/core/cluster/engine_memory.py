@@ -2,7 +2,8 @@
 
 A node that died or a job that stopped around the restart sends no more signals, so without this
 state it would go unnoticed. No signal repeats a job's earlier loss level, step time or pauses, nor
-the parts that a node had. Nothing else is kept, because evidence is reported again.
+the parts that a node had. A restart may be decided before a node repeats its NVLink domain. Nothing
+else is kept, because evidence is reported again.
 """
 
 import msgspec
@@ -120,3 +121,4 @@ class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
     paces: dict[str, KnownStepTime] = {}
     pauses: dict[str, KnownPauses] = {}
     inventory: dict[str, dict[str, KnownParts]] = {}
+    nvlink_domains: dict[str, str] = {}

@@ -16,13 +16,16 @@ class NvlinkDomains:
     def set_fleet(self, fleet: Fleet) -> None:
         """Follow the topology, and forget the nodes that have left it."""
         names = {node.node for node in fleet.nodes}
-        kept = (self._of_node.keys() - self._configured.keys()) & names
-        reported = {node: self._of_node[node] for node in kept}
+        reported = {node: name for node, name in self.reported().items() if node in names}
         self._configured = {n.node: n.nvlink_domain for n in fleet.nodes if n.nvlink_domain}
         self._of_node = reported | self._configured
         self._members = {}
         for node, name in self._of_node.items():
             self._members.setdefault(name, set()).add(node)
+
+    def reported(self) -> dict[str, str]:
+        """Return the domain of each node for which only its GPUs give one."""
+        return {node: name for node, name in self._of_node.items() if node not in self._configured}
 
     def note(self, node: str, name: str) -> None:
         """Note the cluster and clique that a node's GPU reports."""

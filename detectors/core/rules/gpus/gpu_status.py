@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from detectors.core.cluster.engine_memory import EngineMemory
 from detectors.core.cluster.gpu_index import Gpu
 from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
@@ -88,6 +89,14 @@ class GpuStatusRule(Rule):
     def reads(self) -> Mapping[str, Handler]:
         return {"gpu_state": self._state}
 
+    def remember(self, memory: EngineMemory) -> None:
+        memory.nvlink_domains.update(self.cluster.nvlink.reported())
+
+    def recall(self, memory: EngineMemory, now: float) -> None:
+        for node, name in (memory.nvlink_domains | self.cluster.nvlink.reported()).items():
+            if node in self.cluster.row:
+                self.cluster.nvlink.note(node, name)
+
     def _state(self, signal: Signal, payload: GpuStatePayload, now: float) -> None:
         if payload.clique and signal.node in self.cluster.row:
             self.cluster.nvlink.note(str(signal.node), payload.clique[:80])
@@ -98,7 +107,8 @@ class GpuStatusRule(Rule):
         if payload.error or signal.source == "nvml":
             self._follow("nvml_error", gpu, self._error(payload.error), now)
         if payload.recovery_action is not None:
-            self._follow("recovery_action", gpu, self._recovery(gpu, payload.recovery_action), now)
+            recovery = self._recovery(gpu, payload.recovery_action, now)
+            self._follow("recovery_action", gpu, recovery, now)
         if (problems := payload.fabric) is None:
             return
         domain = domain_subject(self.cluster, gpu.node)
@@ -115,7 +125,9 @@ class GpuStatusRule(Rule):
             repair="investigate" if "registration_failed" in problems else None,
             domain=domain,
         )
-        self._follow("fabric", gpu, state if problems else None, now)
+        is_new = ("fabric", gpu) not in self._conditions
+        is_own = problems and not (is_new and self._fabrics.explains_state(gpu, now))
+        self._follow("fabric", gpu, state if is_own else None, now)
 
     def _error(self, error: str | None) -> _State | None:
         text = f"NVML answers for the GPU with an error: {_join_names([error or ''])}"
@@ -124,8 +136,8 @@ class GpuStatusRule(Rule):
             return _State(text, response=response, repair="reset_gpu")
         return _State(text, self.thresholds.gpu_readings, repair="reset_gpu") if error else None
 
-    def _recovery(self, gpu: Gpu, action: float) -> _State | None:
-        if not action or self._fabrics.has_culprit(gpu.node):
+    def _recovery(self, gpu: Gpu, action: float, now: float) -> _State | None:
+        if not action or self._fabrics.explains_state(gpu, now):
             return None
         response, repair = recovery_wanted(int(action))
         if action == RECOVER_IMEX:

@@ -692,6 +692,8 @@ class GpuXidRule(Rule):
         text = "" if cause.reading.is_inferred else f"{name} {cause.reading.code.code}: "
         text += cause.reading.code.meaning
         text += f"; {cause.reading.note}" if cause.reading.note else ""
+        if case.fault() == "gpu.nvlink" and self.cluster.nvlink.of(cause.gpu.node):
+            text += "; the other GPUs of its NVLink domain may need a reset too (nvidia-smi -q)"
         if case.is_widespread:
             text += "; several nodes report it at once, so check their job and their driver"
         for verdict in case.of_role("verdict"):

@@ -28,7 +28,7 @@ SETTLE_SECONDS: Final = 3.0
 FABRIC_NODES: Final = 3
 #: A job that stops later has another reason, seconds.
 STOP_SECONDS: Final = 120.0
-#: The fabric's incident ends so long after its last line, seconds.
+#: A fault is over so long after its last line, or the last state that it explains, seconds.
 LASTS_SECONDS: Final = 600.0
 #: The driver's recovery action that is about the IMEX domain, and not about the GPU.
 RECOVER_IMEX: Final = 5
@@ -48,11 +48,14 @@ def fabric_text(failed: Collection[str], nodes: Collection[str]) -> str:
     """Return why a fabric is blamed. `failed`: those of the nodes whose own links have failed."""
     if len(failed) >= FABRIC_NODES:
         return f"NVLinks of {len(failed)} nodes have failed at once: check their NVLink switches"
-    count = "1 node" if len(nodes) == 1 else f"{len(nodes)} nodes"
-    return (
-        f"GPUs of {count} have lost NVLink packets, and none reports a failed link of its own: "
-        "check the NVLink switches, and any other nodes of the domain"
-    )
+    whose, advice = f"{len(nodes)} nodes", "check the NVLink switches and the domain's other nodes"
+    if len(nodes) == 1:
+        whose = min(nodes)
+        advice = (
+            "if it has its own switches (HGX), read its fabric manager's log, and reboot it if "
+            f"collectives still hang; in a rack such as NVL72, {advice}"
+        )
+    return f"GPUs of {whose} have lost NVLink packets, and none reports a failed link: {advice}"
 
 
 def domain_subject(cluster: ClusterState, node: str) -> Subject | None:
@@ -87,6 +90,7 @@ class _Burst:
         causes: nodes with a fault of their own; `failed`: those where that is a link.
         verdicts: the driver's requests for a reset, which count if no other node is involved.
         unproven: nodes whose requests have counted.
+        showing: GPUs whose states it explains; `shown_t`: when a peer's was last read.
     """
 
     first_t: float
@@ -96,6 +100,8 @@ class _Burst:
     failed: set[str] = field(default_factory=set)
     verdicts: dict[Gpu, Callable[[float], None]] = field(default_factory=dict)
     unproven: set[str] = field(default_factory=set)
+    showing: set[Gpu] = field(default_factory=set)
+    shown_t: float = -inf
     jobs: set[str] = field(default_factory=set)
     evidence: list[Evidence] = field(default_factory=list)
     has_stopped_job: bool = False
@@ -120,10 +126,8 @@ class NvlinkErrors(Rule):
         super().__init__(context)
         self._drop_case = drop_case
         self._bursts: dict[Subject, _Burst] = {}
-        #: Node -> when it last logged a nonfatal error.
+        #: Node -> when it last wrote a nonfatal error, or any echo that was old on arrival.
         self._lossy_t: dict[str, float] = {}
-        #: Node -> when it wrote its last echo that came too late for any burst.
-        self._old_echoes: dict[str, float] = {}
 
     def takes(
         self,
@@ -144,53 +148,52 @@ class NvlinkErrors(Rule):
             read_later: has the line judged for its node after all.
         """
         node, now, code = gpu.node, piece.t, reading.code.code
-        is_lossy = now - self._lossy_t.get(node, -inf) <= ECHO_SECONDS
+        is_lossy = abs(written_t - self._lossy_t.get(node, -inf)) <= ECHO_SECONDS
         is_link = is_own_error(reading, link) or (follows == LINK_DOWN and not is_lossy)
         is_lost = reading.fault == "gpu.fallen_off_bus"
-        if now - written_t > LASTS_SECONDS:  # its burst is over, and it is no part of another
-            is_echo = follows in NVLINK5_XIDS or code in NVLINK5_XIDS
-            if is_echo and not is_link:
-                self._old_echoes[node] = written_t
-            is_after_echo = abs(written_t - self._old_echoes.get(node, -inf)) <= ECHO_SECONDS
-            is_effect = is_echo or code == _CONTAINED or reading.role == "verdict"
-            return is_after_echo and is_effect and not is_link
-        if is_lost or code in NVLINK5_XIDS or follows in NVLINK5_XIDS:
+        is_fabric = code in NVLINK5_XIDS or follows in NVLINK5_XIDS
+        is_old = now - written_t > LASTS_SECONDS  # its burst is over, and it is no part of another
+        if is_fabric and not is_link and (is_old or (not follows and reading.response == "ignore")):
+            self._lossy_t[node] = written_t
+        is_verdict = reading.role == "verdict" and not reading.recovered
+        if is_old:
+            return not is_link and (is_fabric or (is_lossy and (is_verdict or code == _CONTAINED)))
+        if is_lost or is_fabric:
             self._continue_burst(node, written_t, now, is_cause=is_link or is_lost)
-        if is_link:
-            return self._note_cause(gpu, piece, is_link=True)
-        if follows in NVLINK5_XIDS or (code in NVLINK5_XIDS and reading.response == "restart"):
-            self._note_echo(gpu, piece)
-            return True
+        if is_link or is_lost:
+            return self._note_cause(gpu, piece, is_link=is_link)
         burst = self._recent(node, now)
-        if code == _CONTAINED and (is_lossy or burst) and not (burst and node in burst.causes):
+        is_poison = code == _CONTAINED and (node not in burst.causes if burst else is_lossy)
+        if is_poison or follows in NVLINK5_XIDS or (is_fabric and reading.response == "restart"):
             self._note_echo(gpu, piece)
             return True
-        if code in NVLINK5_XIDS and reading.response == "ignore":
-            self._lossy_t[node] = now
-        elif is_lost:
+        is_peer = (
+            node not in burst.culprits and (is_lossy or node in burst.echoes) if burst else is_lossy
+        )
+        if not (is_verdict and is_peer):
+            return False
+        if len(self.cluster.row) == 1 or (burst and burst.is_settled and self._is_alone(burst)):
             self._note_cause(gpu, piece, is_link=False)
-        elif reading.role == "verdict" and not reading.recovered:
-            if (burst and node in burst.culprits) or not (
-                is_lossy or (burst and node in burst.echoes)
-            ):
-                return False
-            if len(self.cluster.row) == 1 or (burst and burst.is_settled and self._is_alone(burst)):
-                self._note_cause(gpu, piece, is_link=False)
-                self._burst(node, now).unproven.add(node)
-                return False
-            self._note_echo(gpu, piece).verdicts[gpu] = read_later
-            return True
-        return False
+            self._burst(node, now).unproven.add(node)
+            return False
+        self._note_echo(gpu, piece).verdicts[gpu] = read_later
+        return True
 
     def culprits_of(self, node: str, now: float) -> Collection[str]:
         """Return the nodes whose faults a node has just echoed."""
         burst = self._recent(node, now)
         return burst.culprits if burst and node in burst.echoes else ()
 
-    def has_culprit(self, node: str) -> bool:
-        """Return whether a failed part of a node's domain explains what its GPUs show for now."""
-        burst = self._bursts.get(self._domain(node)) if self._bursts else None
-        return bool(burst and burst.echoes and burst.culprits)
+    def explains_state(self, gpu: Gpu, now: float) -> bool:
+        """Return whether a GPU's bad state is part of its domain's fault; that prolongs it."""
+        burst = self._bursts.get(self._domain(gpu.node)) if self._bursts else None
+        if not (burst and burst.echoes and (burst.culprits or len(burst.echoes) > 1)):
+            return False
+        if now - burst.last_t <= (LASTS_SECONDS if gpu.node in burst.echoes else STOP_SECONDS):
+            burst.showing.add(gpu)
+        if gpu in burst.showing and gpu.node not in burst.culprits:
+            burst.shown_t = now
+        return gpu in burst.showing
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         if self._bursts and (state := self.cluster.jobs.get(job)):
@@ -281,7 +284,7 @@ class NvlinkErrors(Rule):
             verdicts, burst.verdicts = burst.verdicts, {}
             for read in verdicts.values() if self._is_alone(burst) else ():
                 read(now)
-            if now < (due := burst.last_t + LASTS_SECONDS):
+            if now < (due := max(burst.last_t, burst.shown_t) + LASTS_SECONDS):
                 self._report(subject, burst, now)
                 self.wake_at(due)
             elif self.thresholds.is_ongoing:
