@@ -71,6 +71,14 @@ def test_writes_what_slurm_knows(here: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert "valid; alps, 2 nodes, 3 witnesses, observe" in run("check", "--config", "outrider.toml")
 
 
+def test_keeps_a_node_with_mig(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = "NodeName=gpu1 Gres=gpu:8\nNodeName=gpu2 Gres=gpu:1g.10gb:56\n"
+    monkeypatch.setattr(first_file, "scontrol", lambda *words: nodes * ("nodes" in words))
+    run("init", "--for", "slurm", "--witnesses", "m1")
+    found = {setting.key: setting.value for setting in settings(Path("outrider.toml"))}
+    assert found["fleet.nodes[1].node"] == "gpu2"
+
+
 def test_one_machine_runs_three_witnesses_with_files_for_their_secrets(here: Path) -> None:
     run("init", "--nodes", "n[1-2]", "--gpus", "8", "--witnesses", "m1")
     members = read_config(here / "outrider.toml").get(WitnessSection).members

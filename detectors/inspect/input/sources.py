@@ -143,7 +143,8 @@ class Source:
         self.on_progress: Progress = lambda _count: None
         self.note: Note = quiet
         #: Called with each block that is read, and the number of its first line.
-        self.on_block: Callable[[int, bytes], None] | None = None
+        #: Sees each block with its first line's number, and may return another in its place.
+        self.on_block: Callable[[int, bytes], bytes | None] | None = None
         #: Numbers of the lines that the search for unknown errors passes over.
         self.excused: Set[int] = frozenset()
         #: Whether the end of a packed file is missing, or the middle of a very long line.
@@ -266,9 +267,8 @@ class Source:
         """Yield each block with the number of its first line; keep the end for `last_lines`."""
         number = self.first_line
         last: deque[bytes] = deque(maxlen=2)  # the very last may be short
-        for block in self.blocks():
-            if self.on_block is not None:
-                self.on_block(number, block)
+        for read in self.blocks():
+            block = (self.on_block and self.on_block(number, read)) or read
             yield number, block
             number += block.count(b"\n")
             last.append(block)

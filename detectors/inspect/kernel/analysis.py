@@ -27,6 +27,7 @@ from detectors.inspect.kernel.boots import (
     without_explained_reboots,
 )
 from detectors.inspect.kernel.gpu_faults import (
+    RECOVERY_ACTION,
     merge_by_gpu,
     merge_by_machine,
     with_reasons,
@@ -79,6 +80,13 @@ _FIRST_LINES: Final = 100
 #: Events below which the kernel prints where it was.
 _TRACED: Final = ("oops", "soft_lockup", "hard_lockup", "hung_task")
 _FOLLOW_A_GPU_FAULT: Final = ("gpu.driver_hang", "node.hung", "node.panic")
+#: Entries of counts of memory errors -> the entry for one that is since the last reset.
+_COUNTS: Final = {
+    "tool_gpu_uncorrected": "tool_table_has_uncorrected",
+    "tool_many_corrected": "tool_many_corrected",
+}
+_SCOPES: Final = (b" Volatile", b" Aggregate")
+_SCOPE_LINES: Final = 8
 _WITHDRAWN: Final = "device_plugin_withdrew_gpu"
 _COUNT_OF_MEMORY: Final = (
     "Count them in the whole log. If they continue, replace the part they name."
@@ -201,6 +209,7 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
                     signal = msgspec.structs.replace(report, t=log.t, node=report.node or host)
                     if report.node not in (None, origin(raw).node):
                         named_by_others.add(report.node)
+                signal = _with_scope(signal, block, at - number)
                 if signal is None:
                     if is_unread_report(raw):
                         line = EvidenceLine(line=at, text=raw.strip(), file=source.file)
@@ -453,6 +462,8 @@ def _replayed(
             recording.add(msgspec.structs.replace(signal, rank=rank), line)
         else:
             recording.add(signal, line)
+        if _is_reset(signal, context) and not machine.is_report:  # whose logs are in no order
+            quotes.append((signal, line))
         others += signal.kind not in ("xid", "sxid")
     found = [*recording.findings(), *quoted_findings(node, quotes, context)]
     shown = {line for candidate in found for line in candidate.evidence}
@@ -462,6 +473,28 @@ def _replayed(
     return found + _counted(
         node, codes, context, is_alone=not any(candidate.xids for candidate in found)
     )
+
+
+def _is_reset(signal: Signal, context: Context) -> bool:
+    if signal.kind == "xid" and signal.value == RECOVERY_ACTION:
+        return read_code(signal, CodeBook(context.overrides)).recovered
+    return signal.data.get("event") in ("boot", "gpu_was_reset")
+
+
+def _with_scope(signal: Signal | None, block: bytes, above: int) -> Signal | None:
+    """Judge a count of memory errors by its heading. `above`: the lines before it in the block."""
+    if signal is None or signal.data.get("name") not in _COUNTS:
+        return signal
+    lines = block.split(b"\n", above)[max(0, above - _SCOPE_LINES) : above]
+    match [line.split()[-1] for line in lines if line.rstrip().endswith(_SCOPES)][-1:]:
+        case [b"Aggregate"]:  # over the GPU's whole life
+            return msgspec.structs.replace(signal, data={"event": "lifetime_count"})
+        case [b"Volatile"]:
+            return msgspec.structs.replace(
+                signal, data={**signal.data, "name": _COUNTS[signal.data["name"]]}
+            )
+        case _:
+            return signal
 
 
 def _quotes_field(signal: Signal, context: Context) -> bool:

@@ -9,6 +9,7 @@ from detectors.inspect.context import Context
 from detectors.inspect.findings import EVIDENCE_MAX, EvidenceLine, Finding, with_message
 from detectors.inspect.input.sources import Source
 from detectors.inspect.signal_replay import Recording
+from outrider.base.pci_addresses import normal_pci
 from outrider.catalogue.message_book import KnownMessage
 from outrider.parsers.text.prefixes import visible_text
 from outrider.parsers.tools.report_fields import Field
@@ -58,20 +59,44 @@ def gpu_findings(files: Mapping[Source, Sequence[Field]], context: Context) -> l
 def quoted_findings(
     node: str | None, quotes: Iterable[tuple[Signal, EvidenceLine]], context: Context
 ) -> Iterator[Finding]:
-    """Judge the lines of a log that have an entry with a `field`. Few of them name their GPU."""
+    """Judge the lines of a log that have an entry with a `field`. Few of them name their GPU.
+
+    Args:
+        quotes: those lines, and the resets of GPUs and boots between them, oldest first.
+    """
     groups: dict[tuple[KnownMessage, str, str | None], list[EvidenceLine]] = {}
+    resets: dict[tuple[KnownMessage, str, str | None], list[Signal]] = {}
     for signal, line in quotes:
-        entry = context.messages.named(signal.data["name"])
-        assert entry is not None
-        text = quoted_field(visible_text(line.text), entry.field)
-        groups.setdefault((entry, text, signal.pci), []).append(line)
+        if (entry := context.messages.named(signal.data.get("name", ""))) is None:
+            for later in resets.values():
+                later.append(signal)
+            continue
+        key = (entry, quoted_field(visible_text(line.text), entry.field), signal.pci)
+        groups.setdefault(key, []).append(line)
+        resets[key] = []
     for (entry, text, pci), lines in groups.items():
         gpus = smi_gpus([Field(text, 0, pci=_ANY_ADDRESS)])
         subject = context.gpu_subject(node=node, pci=pci) if pci else Subject(node=node)
         for judged in _judge([_Machine(node, None, gpus, [])], context):
             evidence = tuple(lines[:EVIDENCE_MAX])
             found = replace(judged, subject=subject, evidence=evidence, decisive=False)
-            yield with_message(found, entry, _MAY_BE_OVER) if found.fault == entry.fault else found
+            found = with_message(found, entry) if found.fault == entry.fault else found
+            yield _after(resets[entry, text, pci], found, pci)
+
+
+def _after(resets: list[Signal], found: Finding, pci: str | None) -> Finding:
+    """Return what is left of a quoted state after the resets below it. A boot has no address."""
+    addresses = {normal_pci(reset.pci) if reset.pci else None for reset in resets}
+    if found.repair != "reset_gpu":
+        addresses &= {None} if found.repair == "reboot_node" else set()
+    text = found.explanation.rstrip(".")
+    if None in addresses or pci in addresses:
+        text += ". A later line shows that the GPU was reset."
+        return replace(found, explanation=text, state="resolved", response="watch", repair="none")
+    if addresses and pci is None:
+        text += ". A later line shows the reset of a GPU; nvidia-smi -q shows if it was this one."
+        return replace(found, explanation=text, response="page")
+    return replace(found, explanation=f"{text}.{_MAY_BE_OVER}")
 
 
 def _judge(machines: list[_Machine], context: Context) -> Iterator[Finding]:

@@ -48,11 +48,10 @@ def analyze_attempt(
         candidates = find_candidates(log, context)
         findings = _find_incidents(candidates, log, context)
         understood = set(log.understood)
-        if not (findings or log.episodes or log.metrics.has_steps()):  # no job's log after all
-            for name, capture in captures:
-                if (reported := capture.findings(context)) is not None:
-                    findings += reported
-                    understood.add(name)
+        for name, capture in captures:
+            if (reported := capture.findings(context)) is not None:
+                findings += reported
+                understood.add(name)
         return FileBatch(
             "train_log",
             log.sources,

@@ -70,8 +70,9 @@ def kernel_findings(log: TrainingLog, context: Context) -> tuple[list[Finding], 
 
 def is_tool_report(found: Finding) -> bool:
     """Return whether a finding rests on a tool's description of the machine alone."""
-    records = [parse_line(line.text) for line in found.evidence]
-    return bool(records) and all(record and record.kind == "diagnosis" for record in records)
+    texts = (line.text for line in found.evidence if not line.text.startswith("nvidia-smi "))
+    records = map(parse_line, texts)  # the others are fields of a whole report
+    return bool(found.evidence) and all(record and record.kind == "diagnosis" for record in records)
 
 
 def with_victims(

@@ -16,6 +16,7 @@ from detectors.inspect.train_log.attempts import period_of
 from detectors.inspect.train_log.jobs import AttemptLog, JobLogs
 from detectors.inspect.train_log.late_errors import with_late_errors
 from detectors.inspect.train_log.loss_regressions import RunEnding
+from detectors.inspect.train_log.machine_faults import is_tool_report
 from detectors.inspect.train_log.records import FATAL, LATE_STEPS_MAX, WAITS, TrainingLog
 from detectors.inspect.train_log.trouble import CONTEXT_LOST, ends_its_process, has_continued
 from detectors.inspect.verdict import judge
@@ -90,6 +91,8 @@ def _has_ended_run(found: Finding, log: TrainingLog) -> bool:
             for episode in log.episodes[-1:]
             if not has_continued(episode)
         )
+    if log.end() is RunEnding.REACHED and is_tool_report(found):
+        return False
     continued: dict[tuple[str | None, int], bool] = {}
     for episode in log.episodes:
         places = ((event.file, event.line) for event in episode.records)

@@ -59,6 +59,12 @@ HOST_GATES: Final[Gates] = (
         )
         for text in ("GPU requires reset", "NV_ERR_RESET_REQUIRED")
     ),
+    gated(
+        "gpu_report",
+        "was successfully reset",
+        rf"GPU {_PCI}\.\d was",
+        convert=adding(event="gpu_was_reset"),
+    ),
     gate(
         "determine the device handle for",
         rule(

@@ -55,7 +55,7 @@ _XML: Final = re.compile(r"\A(?:.*\n){0,6}?\s*(?:<\?xml.*|<!DOCTYPE.*)?<nvidia_s
 _QUERY: Final = re.compile(r"\A(?:.*\n){0,3}?=+NVSMI LOG=+")
 #: How a query begins whose title was not copied.
 _FIRST_GPU: Final = re.compile(r"\s*GPU [\dA-Fa-f]{8}:\S+ *\n +\w")
-QUERY_LINE: Final = re.compile(r"\s|$|GPU [\dA-Fa-f]{4,8}:|[A-Z][\w ]{1,40} {2,}: |=+NVSMI")
+_QUERY_LINE: Final = re.compile(r"\s|$|GPU [\dA-Fa-f]{4,8}:|[A-Z][\w ]{1,40} {2,}: |=+NVSMI")
 #: What comes between the reports of several machines: the command, a ruler or a name in one.
 _BETWEEN_QUERIES: Final = re.compile(
     r".{0,200}[$#%] (?:ssh \S+ )?(?:sudo )?nvidia-smi -[qa]|[-=#*]{2,200}+ ?[\w.-]{0,64}+ ?[-=#*]*"
@@ -142,7 +142,7 @@ def reader_of(head: str) -> Reader | None:
 
 
 def _is_query_line(line: str) -> bool:
-    return bool(QUERY_LINE.match(line) or _BETWEEN_QUERIES.fullmatch(line.rstrip()))
+    return bool(_QUERY_LINE.match(line) or _BETWEEN_QUERIES.fullmatch(line.rstrip()))
 
 
 def is_of_hosts(head: str) -> bool:

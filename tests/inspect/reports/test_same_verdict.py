@@ -1,12 +1,14 @@
 """One reading of a GPU or a port has one verdict, by whichever route it comes."""
 
 import itertools
+import json
 import shutil
 import tempfile
 from pathlib import Path
 
 import pynvml
 import pytest
+from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_one_cause_many_reports import findings
@@ -14,6 +16,7 @@ from test_one_cause_many_reports import findings
 from collectors.nvml import Nvml
 from collectors.ports import Ports
 from collectors.runtime.types import CallTracker, CollectorContext
+from detectors.inspect.command import inspect
 from detectors.inspect.context import Context
 from detectors.inspect.signal_replay import Recording
 from drills.harness.emulated_node import FakeGpus, build_library
@@ -94,7 +97,9 @@ def by_nvml(values):
         patch.setenv("OUTRIDER_FAKE_NVML", f"{folder}/gpus")
         patch.setattr(pynvml, "_nvmlGetFunctionPointer_cache", {})
         FakeGpus(Path(folder, "gpus"), 1).set(0, fabric__state=3, **values)
-        collector = start(Nvml, folder, nvml_library=str(build_library(Path(folder))))
+        collector = start(
+            Nvml, folder, nvml_library=str(build_library(Path(folder))), sysfs_root=folder
+        )
         signals = [signal for t in TIMES for signal in collector.read(t).signals]
         collector.close()
     for signal in signals:  # a file has no reading before or after
@@ -169,6 +174,67 @@ def test_a_job_that_ends_well_does_not_hide_a_gpu_that_needs_a_repair():
     steps = "".join(f"step {step} loss {3 - step / 30:.3f}\n" for step in range(1, 40))
     log = f"        Remapping Failure Occurred   : Yes\n{steps}Training completed\n"
     assert of_text(log) == [("gpu.row_remap_failed", "drain")]
+
+
+STEPS = "".join(f" iteration {step} loss {3 - step / 30:.3f}\n" for step in range(1, 40))
+ECC = "    ECC Errors\n" + "".join(
+    f"        {scope}\n            DRAM Uncorrectable            : {{}}\n"
+    for scope in ("Volatile", "Aggregate")
+)
+REPLAYS = "    PCI\n        Replays Since Reset               : 8800000\n"
+
+
+@pytest.mark.parametrize("label", ["", "0: ", "[n1] "])
+@pytest.mark.parametrize("steps_before", [False, True])
+@pytest.mark.parametrize("fields", [ECC.format(2, 2), ECC.format(0, 2), REPLAYS])
+def test_a_report_in_the_log_of_a_job_has_its_own_verdict(fields, steps_before, label):
+    report = f"======NVSMI LOG======\n\nGPU {PCI}\n{fields}"
+    labelled = "".join(label + line for line in report.splitlines(keepends=True))
+    log = (STEPS + labelled if steps_before else labelled + STEPS) + "Training completed\n"
+    assert of_text(log) == of_text(report)
+    assert "ended well" in CliRunner().invoke(inspect, ["-"], input=log).output
+
+
+@pytest.mark.parametrize("prefix", ["", "Mar  3 10:00:00 n1 prolog[7]: "])
+@pytest.mark.parametrize("counts", [(2, 2), (0, 2)])
+def test_an_uncorrectable_count_is_judged_by_its_heading(counts, prefix):
+    fields = ECC.format(*counts)
+    quoted = "".join(prefix + line for line in fields.splitlines(keepends=True))
+    answer = CliRunner().invoke(inspect, ["--json", "-"], input=quoted, standalone_mode=False)
+    found = [(x["fault"], x["response"]) for x in map(json.loads, answer.stdout.splitlines())]
+    assert found == of_text(f"======NVSMI LOG======\nGPU {PCI}\n{fields}")
+
+
+NEEDS_RESET = "prolog[7]:     GPU Recovery Action      : Reset"
+ROW = f"prolog[7]: |   1  NVIDIA A100-SXM4-80GB  On   | {PCI} Off |                    2 |"
+WAS_RESET = f"repair[8]: GPU {PCI} was successfully reset."
+RECOVERED = (
+    "kernel: NVRM: Xid (PCI:0000:18:00): 154, "
+    "GPU recovery action changed from 0x1 (GPU Reset Required) to 0x0 (None)"
+)
+BOOT = "kernel: Linux version 6.8.0 (gcc) #1 SMP"
+
+
+@pytest.mark.parametrize(
+    ("lines", "response"),
+    [
+        ([ROW, WAS_RESET], "watch"),
+        ([ROW, RECOVERED], "watch"),
+        ([NEEDS_RESET, BOOT], "watch"),
+        ([NEEDS_RESET, WAS_RESET], "page"),
+        ([ROW, WAS_RESET.replace(":18:", ":19:")], "drain"),
+        ([ROW, WAS_RESET, ROW], "drain"),
+        (["prolog[7]:     Remapping Failure Occurred   : Yes", BOOT], "drain"),
+    ],
+)
+def test_a_reset_ends_the_quoted_states_that_it_repairs(lines, response):
+    log = "".join(f"Mar  3 10:0{at}:00 n1 {line}\n" for at, line in enumerate(lines))
+    assert [asked for fault, asked in of_text(log) if fault.startswith("gpu.")] == [response]
+
+
+def test_a_reset_in_the_log_of_a_job_is_no_error():
+    reset = WAS_RESET.removeprefix("repair[8]: ")
+    assert of_text(f"{STEPS}{reset}\n") == []
 
 
 def test_the_table_and_the_report_agree_on_uncorrectable_errors():
