@@ -36,7 +36,6 @@ WITNESS: Final = "inspect"
 #: Name of a node that the record does not name, and of a job that may run there.
 UNNAMED_NODE: Final = "(this machine)"
 ASSUMED_JOB: Final = "(a job)"
-_PEER: Final = "(another machine)"
 #: Placeholder for devices that carry no data of a job (the management functions of NVLink
 #: switches).
 MANAGEMENT: Final = "(management)"
@@ -67,14 +66,10 @@ class Recording:
     Args:
         nodes: the machines' names; None: a machine without a name.
         context: the site's facts.
-        has_peers: machines that are not replayed here have NVLink errors too.
     """
 
-    def __init__(
-        self, nodes: Sequence[str | None], context: Context, *, has_peers: bool = False
-    ) -> None:
+    def __init__(self, nodes: Sequence[str | None], context: Context) -> None:
         self.context = context
-        self._peers = [Node(node=_PEER, gpus=0)] * has_peers
         self.nodes = [node or UNNAMED_NODE for node in nodes]
         # Without actions: one would drain the machine, and hide what follows.
         policy = Policy(mode="observe").with_limits(context.reading_limits)
@@ -157,7 +152,7 @@ class Recording:
     def _fleet(self) -> Fleet:
         """Return the machines as the site describes them, and the job that may run there."""
         context = self.context
-        nodes = list(self._peers)
+        nodes = []
         slots = []
         for name in self.nodes:
             node_parts = [part for part in context.inventory if part.node in (name, None)]

@@ -8,7 +8,6 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.rules.gpus.nvlink_errors import NVLINK5_XIDS
 from detectors.core.rules.network.nic_events import is_legitimate_refusal
 from detectors.core.rules.network.port_links import BOOT_SECONDS
 from detectors.inspect.context import Context
@@ -120,8 +119,6 @@ class _Machine:
     sources: set[Source] = field(default_factory=set)
     #: Whether they are a few chosen lines, which do not show how often something happens.
     is_excerpt: bool = False
-    #: Whether it has errors of NVLink 5, and so has another machine.
-    has_peers: bool = False
     #: Times of the kernel's lines at the beginning of the log.
     times: Sequence[float] = ()
     #: Addresses that harmless lines show to be GPUs; live, the driver is asked.
@@ -261,9 +258,6 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
     # The site's name of a single machine takes precedence over the name in its log.
     alone = context.node if len(machines) == 1 and not named_by_others else None
     full_names = labels.spellings.full_names()
-    linked = [each for each in machines.values() if any(map(_is_of_nvlink, each.codes))]
-    for machine in linked:
-        machine.has_peers = len(linked) > 1
     found = [
         found
         for name, machine in machines.items()
@@ -277,10 +271,6 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
     }
     found = without_secondary_errors(found, xids, context)
     return FileBatch("kmsg", sources, found, unread=[unread], understood=understood, forms=forms)
-
-
-def _is_of_nvlink(code: CodeKey) -> bool:
-    return code[1] in NVLINK5_XIDS
 
 
 def _service_report(line: str, context: Context) -> Signal | None:
@@ -438,7 +428,7 @@ def _replayed(
     node: str | None, machine: _Machine, signals: SignalLines, context: Context
 ) -> list[Finding]:
     """Return what the core's rules find for a machine and its parts."""
-    recording = Recording([node], context, has_peers=machine.has_peers)
+    recording = Recording([node], context)
     recording.code_lines = machine.codes
     first = signals[0][0].t if signals else 0.0
     if 0 < first < BOOT_SECONDS:  # a clock of the kernel's own, which begins at the boot
