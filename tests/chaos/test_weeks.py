@@ -145,6 +145,13 @@ def test_every_invariant_holds_on_racks(tmp_path, seed):
     assert result.violations == [], "\n".join(result.timeline)
 
 
+def test_a_job_without_a_spare_in_its_domain_loses_its_nodes_without_outrider_too(tmp_path):
+    week = make_rack_week(4)
+    job = replace(week.jobs[0], has_launchers=False, requests_nodes=False, has_sdk=False)
+    alone = replace(week, mode="observe", jobs=(job,), events=week.events[:2])
+    assert any("(llm) is FAILED" in line for line in play_virtual(alone, tmp_path).timeline)
+
+
 @pytest.mark.slow
 def test_another_process_plays_the_same_week(tmp_path):
     options = ["simulate", "--chaos", "--weeks", "--runs", "1", "--seed", "3"]
