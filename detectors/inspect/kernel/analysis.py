@@ -8,7 +8,6 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.rules.gpus.nvlink_errors import NVLINK5_XIDS
 from detectors.core.rules.network.nic_events import is_legitimate_refusal
 from detectors.core.rules.network.port_links import BOOT_SECONDS
 from detectors.inspect.context import Context
@@ -27,6 +26,7 @@ from detectors.inspect.kernel.boots import (
     without_explained_reboots,
 )
 from detectors.inspect.kernel.gpu_faults import (
+    RECOVERY_ACTION,
     merge_by_gpu,
     merge_by_machine,
     with_reasons,
@@ -79,6 +79,13 @@ _FIRST_LINES: Final = 100
 #: Events below which the kernel prints where it was.
 _TRACED: Final = ("oops", "soft_lockup", "hard_lockup", "hung_task")
 _FOLLOW_A_GPU_FAULT: Final = ("gpu.driver_hang", "node.hung", "node.panic")
+#: Entries of counts of memory errors -> the entry for one that is since the last reset.
+_COUNTS: Final = {
+    "tool_gpu_uncorrected": "tool_table_has_uncorrected",
+    "tool_many_corrected": "tool_many_corrected",
+}
+_SCOPES: Final = (b" Volatile", b" Aggregate")
+_SCOPE_LINES: Final = 8
 _WITHDRAWN: Final = "device_plugin_withdrew_gpu"
 _COUNT_OF_MEMORY: Final = (
     "Count them in the whole log. If they continue, replace the part they name."
@@ -112,8 +119,6 @@ class _Machine:
     sources: set[Source] = field(default_factory=set)
     #: Whether they are a few chosen lines, which do not show how often something happens.
     is_excerpt: bool = False
-    #: Whether it has errors of NVLink 5, and so has another machine.
-    has_peers: bool = False
     #: Times of the kernel's lines at the beginning of the log.
     times: Sequence[float] = ()
     #: Addresses that harmless lines show to be GPUs; live, the driver is asked.
@@ -201,6 +206,7 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
                     signal = msgspec.structs.replace(report, t=log.t, node=report.node or host)
                     if report.node not in (None, origin(raw).node):
                         named_by_others.add(report.node)
+                signal = _with_scope(signal, block, at - number)
                 if signal is None:
                     if is_unread_report(raw):
                         line = EvidenceLine(line=at, text=raw.strip(), file=source.file)
@@ -252,9 +258,6 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
     # The site's name of a single machine takes precedence over the name in its log.
     alone = context.node if len(machines) == 1 and not named_by_others else None
     full_names = labels.spellings.full_names()
-    linked = [each for each in machines.values() if any(map(_is_of_nvlink, each.codes))]
-    for machine in linked:
-        machine.has_peers = len(linked) > 1
     found = [
         found
         for name, machine in machines.items()
@@ -268,10 +271,6 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
     }
     found = without_secondary_errors(found, xids, context)
     return FileBatch("kmsg", sources, found, unread=[unread], understood=understood, forms=forms)
-
-
-def _is_of_nvlink(code: CodeKey) -> bool:
-    return code[1] in NVLINK5_XIDS
 
 
 def _service_report(line: str, context: Context) -> Signal | None:
@@ -429,7 +428,7 @@ def _replayed(
     node: str | None, machine: _Machine, signals: SignalLines, context: Context
 ) -> list[Finding]:
     """Return what the core's rules find for a machine and its parts."""
-    recording = Recording([node], context, has_peers=machine.has_peers)
+    recording = Recording([node], context)
     recording.code_lines = machine.codes
     first = signals[0][0].t if signals else 0.0
     if 0 < first < BOOT_SECONDS:  # a clock of the kernel's own, which begins at the boot
@@ -453,6 +452,8 @@ def _replayed(
             recording.add(msgspec.structs.replace(signal, rank=rank), line)
         else:
             recording.add(signal, line)
+        if _is_reset(signal, context) and not machine.is_report:  # whose logs are in no order
+            quotes.append((signal, line))
         others += signal.kind not in ("xid", "sxid")
     found = [*recording.findings(), *quoted_findings(node, quotes, context)]
     shown = {line for candidate in found for line in candidate.evidence}
@@ -462,6 +463,28 @@ def _replayed(
     return found + _counted(
         node, codes, context, is_alone=not any(candidate.xids for candidate in found)
     )
+
+
+def _is_reset(signal: Signal, context: Context) -> bool:
+    if signal.kind == "xid" and signal.value == RECOVERY_ACTION:
+        return read_code(signal, CodeBook(context.overrides)).recovered
+    return signal.data.get("event") in ("boot", "gpu_was_reset")
+
+
+def _with_scope(signal: Signal | None, block: bytes, above: int) -> Signal | None:
+    """Judge a count of memory errors by its heading. `above`: the lines before it in the block."""
+    if signal is None or signal.data.get("name") not in _COUNTS:
+        return signal
+    lines = block.split(b"\n", above)[max(0, above - _SCOPE_LINES) : above]
+    match [line.split()[-1] for line in lines if line.rstrip().endswith(_SCOPES)][-1:]:
+        case [b"Aggregate"]:  # over the GPU's whole life
+            return msgspec.structs.replace(signal, data={"event": "lifetime_count"})
+        case [b"Volatile"]:
+            return msgspec.structs.replace(
+                signal, data={**signal.data, "name": _COUNTS[signal.data["name"]]}
+            )
+        case _:
+            return signal
 
 
 def _quotes_field(signal: Signal, context: Context) -> bool:
