@@ -9,6 +9,7 @@ import msgspec
 
 from outrider.base.json_types import JsonObject
 from outrider.incidents import Replace, Resume
+from outrider.model.job_keys import given_id
 from outrider.protocol.wire import Placement
 from outrider.signals import Subject
 
@@ -117,6 +118,16 @@ def read_message(body: str | bytes) -> Message:
         msgspec.MsgspecError: it is not a valid message.
     """
     return _decoder.decode(body)
+
+
+def for_receiver(body: str) -> str:
+    """Return a body whose `launch` is the id that the receiver has given, as `user` is beside it."""
+    if ".user-" not in body:
+        return body
+    message = msgspec.json.decode(body)
+    if launch := message["data"].get("launch"):
+        message["data"]["launch"] = given_id(launch)
+    return msgspec.json.encode(message).decode()
 
 
 def schema() -> JsonObject:
