@@ -121,7 +121,7 @@ def read_message(body: str | bytes) -> Message:
 
 
 def for_receiver(body: str) -> str:
-    """Return a body whose `launch` is the id that the receiver has given, as `user` is beside it."""
+    """Return a body whose `launch` is the id that the receiver has given."""
     if ".user-" not in body:
         return body
     message = msgspec.json.decode(body)

@@ -328,10 +328,9 @@ class Agent:
             self._update_collectors()
 
     def _on_collector_signal(self, signal: Signal) -> None:
-        launch = str(signal.data.get("launch"))
-        if (user := launch.rpartition("user-")[2]).isdecimal() and own_id(
-            launch, int(user)
-        ) == launch:
+        launch = str(signal.data.get("launch"))  # collectors have ids with the user
+        user = launch.rpartition("user-")[2]
+        if user.isdecimal() and "user" not in signal.data and own_id(launch, int(user)) == launch:
             data = signal.data | {"launch": given_id(launch), "user": int(user)}
             signal = msgspec.structs.replace(signal, data=data)
         self._send(signal)
@@ -377,11 +376,11 @@ class Agent:
             elif order.broken is not None:  # a state, which a restarted agent needs again
                 self.server.notify_broken(order)
             elif self.order_filter.accept(order):
-                if order.launch and order.user is not None:
-                    order = msgspec.structs.replace(order, launch=own_id(order.launch, order.user))
                 self._execute(witness, order.with_listed_ranks())
 
     def _execute(self, witness: str, order: Order) -> None:
+        if order.launch and order.user is not None:
+            order = msgspec.structs.replace(order, launch=own_id(order.launch, order.user))
         if order.order == "probe":
             self._execute_probe(witness, order)
             return

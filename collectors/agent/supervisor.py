@@ -382,10 +382,9 @@ class Supervisor:
         state = self.states.get(result.collector)
         if state is None:
             return
-        if isinstance(result.outcome, Readings):
-            if result.outcome.pods is not None:
-                self._pods = result.outcome.pods
-                self.on_ranks(result.outcome.ranks)
+        if isinstance(result.outcome, Readings) and result.outcome.pods is not None:
+            self._pods = result.outcome.pods
+            self.on_ranks(result.outcome.ranks)
         self.on_pods(self._pods)  # also if they are the same: their jobs may be known by now
         for signal in state.update(result):
             self._emit(signal)

@@ -64,11 +64,9 @@ def owner(request: pytest.FixtureRequest) -> int:
 @pytest.fixture(params=[True, False], ids=["own credentials", "shared token"])
 async def site(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Site]:
     witness = make_witness(tmp_path / "w", ManualClock(100.0))
-    await witness.ledger.open()
     yield Site(witness, own_credentials=request.param)
     assert not witness.engine.errors
     await witness.journal.close()
-    await witness.ledger.close()
 
 
 @pytest.mark.parametrize("nodes", [["n1"], ["n3"], ["n1", "n2", "n3", "n4"]])

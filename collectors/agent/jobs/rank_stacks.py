@@ -65,7 +65,7 @@ class StackSampler:
             for rank in ranks
             if (connection := by_process.get((rank.pid, rank.uid))) is not None
         }
-        if not asked or (job := _key(next(iter(asked)))) in self._asking:
+        if not asked or (job := next(iter(asked)).job_key) in self._asking:
             return
         self._asking.add(job)
         for connection in asked.values():

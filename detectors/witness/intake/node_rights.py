@@ -11,8 +11,8 @@ other nodes counts only where they agree:
 - A description that places ranks on other nodes waits until those nodes report the job, too.
 
 An honest agent passes on what its users report, and cannot determine who owns a job on other nodes.
-So the job of a user whose name and id another user's job already has gets an id of its own, and both
-are watched. Only this rule also holds for agents with the token that all nodes share.
+So the job of a user whose name and id another user's job already has gets an id of its own, and
+both are watched. Only this rule also holds for agents with the token that all nodes share.
 
 No I/O; time is an argument.
 """
