@@ -119,7 +119,7 @@ def test_reports_local_members_and_world_size(
     assert job.data["synchronous"] is False and "slots" not in job.data
 
 
-def test_a_slurm_job_is_reported_after_guests_with_its_name_and_its_id(
+def test_a_slurm_job_is_reported_beside_another_users_with_its_name_and_its_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proc = FakeProc(tmp_path)
@@ -139,7 +139,11 @@ def test_a_slurm_job_is_reported_after_guests_with_its_name_and_its_id(
     jobs += [signal for signal in outcome.signals if signal.kind == "job"]
     reported = [(job.data["launch"], job.data["user"]) for job in jobs]
     assert reported == [("40", 1001), ("42", 1001), ("42", 1000)]
-    assert [rank.slurm_job for rank in outcome.ranks] == ["40", "42"]
+    assert [rank.job for rank in outcome.ranks] == [
+        "j@40.user-1001",
+        "j@42.user-1001",
+        "j@42.user-1000",
+    ]
 
 
 def test_reports_all_slots_of_a_single_node_job(
