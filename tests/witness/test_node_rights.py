@@ -226,7 +226,7 @@ def test_a_job_grows_by_a_node_of_its_user_once_a_member_has_room(
     site = Site(TRAINING)
     site.send("n1", membership(0, 1, world=4, user=1000))
     early = site.send("n4", membership(4, world=5, user=user))
-    assert [f".user-{user}" in reported_key(signal) for signal in early] == [True] * (not joins)
+    assert [f"user-{user}" in reported_key(signal) for signal in early] == [True] * (not joins)
     admitted = site.send("n1", membership(0, 1, world=5, user=1000))
     assert ("n4" in [admitted_signal.node for admitted_signal in admitted]) == joins
 
