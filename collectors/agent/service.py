@@ -236,9 +236,6 @@ class Agent:
             has_process=self._has_process,
             kept_seconds=policy.wait_seconds + policy.init_seconds,
         )
-        self.jobs.user_of = lambda job: next(
-            (slot.rank.uid for slot in self.ranks.table if slot.rank.job == job), None
-        )
         self.server = LocalSocketServer(
             self.loop,
             self.folders.socket,

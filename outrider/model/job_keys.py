@@ -9,7 +9,6 @@ Users choose names and ids, so a job is also one user's. An agent's keys always 
 (`own_id`). A witness adds it only to a job whose name and id another user's job already has.
 """
 
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
@@ -17,7 +16,6 @@ from typing import Final
 from outrider.base.rank_environment import is_user_id
 
 _SPARE_OF: Final = "outrider-spare-of="
-_USER_SUFFIX: Final = re.compile(r"(?:\.user-[0-9]{1,10})+\Z")
 
 
 def job_key(name: str, job_id: object = None) -> str:
@@ -49,7 +47,9 @@ def own_id(launch: str, uid: int) -> str:
 
 def given_id(launch: str) -> str:
     """Return an id without the user that `own_id` has added."""
-    return _USER_SUFFIX.sub("", launch)
+    while (parts := launch.rpartition(".user-"))[1] and parts[2].isdecimal():
+        launch = parts[0]
+    return launch
 
 
 def job_id_of(launch: str) -> str:

@@ -360,7 +360,7 @@ class Connection:
         )
         if hello.job:
             launch = own_id(hello.launch or self._slurm_job, self.uid)
-            self.awaited_job = job_key(hello.job, launch)
+            self.awaited_job = job_key(hello.job[:NAME_CHARS_MAX], launch)
             answer.former_rank = server.handler.former_rank(hello.job, self.uid)
         if hello.job and server.timeouts is not None:
             answer.timeouts = server.timeouts(hello.job, self.uid, hello.owner)
