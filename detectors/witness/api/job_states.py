@@ -132,14 +132,14 @@ def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
         key = job_key(report.job, report.launch)
         # A job whose name and id another user has taken first has a longer id.
         keys = [
-            own
-            for own in council.jobs
-            if own == key or (report.launch and id_of(own) and addresses(key, own))
+            known
+            for known in council.jobs
+            if known == key or (report.launch and id_of(known) and addresses(key, known))
         ]
         if not keys:
             raise Refusal(404, "job", f"no job {key!r} is known")
-        for own in keys:
-            await store(msgspec.structs.replace(report, launch=id_of(own)), council, signer)
+        for known in keys:
+            await store(msgspec.structs.replace(report, launch=id_of(known)), council, signer)
         return answer({"job": key, "state": report.state})
 
     routes.add("POST", PATH, report_state, Role.ANYONE)
