@@ -69,10 +69,10 @@ def test_a_later_credential_is_refused(tmp_path):
 
 def test_a_witness_refuses_the_files_of_a_later_one(tmp_path):
     mark_format(tmp_path / "w1")
-    assert (tmp_path / "w1" / "FORMAT").read_text() == "5\n"
+    assert (tmp_path / "w1" / "FORMAT").read_text() == "6\n"
     (tmp_path / "w1" / "FORMAT").write_text("1\n")
     mark_format(tmp_path / "w1")
-    assert (tmp_path / "w1" / "FORMAT").read_text() == "5\n"
+    assert (tmp_path / "w1" / "FORMAT").read_text() == "6\n"
     (tmp_path / "w1" / "FORMAT").write_text("9\n")
     with pytest.raises(LaterFormatError, match=LATER):
         mark_format(tmp_path / "w1")

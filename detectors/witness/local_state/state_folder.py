@@ -6,9 +6,10 @@ from typing import Final
 
 from outrider.model.formats import check_format
 
-#: Format 4 lacks since when jobs are over, and format 3 the pauses of jobs and the parts of nodes.
-#: Format 2 lists jobs by name, and format 1 also has a line for each rank's exit. All are read.
-FORMAT: Final = 5
+#: Format 5 lacks NVLink domains, format 4 since when jobs are over, and format 3 the pauses of jobs
+#: and the parts of nodes. Format 2 lists jobs by name, and format 1 also has a line for each rank's
+#: exit. All are read.
+FORMAT: Final = 6
 
 
 def mark_format(folder: Path) -> None:
