@@ -21,6 +21,7 @@ from detectors.core.rules.analysis.collective_waits import (
     find_waits,
     head_of,
     progress_of,
+    ranks_in_circle,
 )
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding, list_ranks
@@ -361,12 +362,13 @@ def _all_joined(
     waits: list[CollectiveWait], latest: dict[int, DumpFile], context: Context
 ) -> Finding:
     """Return the finding about collectives that no rank is late for."""
-    if len(waits) > 1 and all(wait.absent for wait in waits):
+    if ranks := ranks_in_circle(waits):
         return finding(
             "job.desync",
-            context.job_subject,
-            "Groups wait for each other in a circle: ranks call their groups in different orders.",
-            evidence=_lines((), latest, waits),
+            context.rank_subject(ranks[0] if len(ranks) == 1 else None),
+            "Groups wait for each other in a circle: ranks call their groups in different orders. "
+            f"The job waits for {list_ranks(ranks)}.",
+            evidence=_lines(ranks, latest, waits),
             response="page",
         )
     first = min(waits, key=lambda wait: (len(wait.waiting), wait.group))

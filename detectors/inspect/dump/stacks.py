@@ -11,6 +11,7 @@ from detectors.inspect.findings import EvidenceLine, Finding, finding
 from detectors.inspect.kernel.embedded_lines import KernelLines
 from outrider.catalogue import Culprit, Repair, Response
 from outrider.parsers.dumps.stack_activity import Activity, thread_activity
+from outrider.parsers.dumps.stack_locations import activity_of
 from outrider.parsers.dumps.stacks import (
     Frame,
     KernelSection,
@@ -18,16 +19,8 @@ from outrider.parsers.dumps.stacks import (
     StackDump,
     Thread,
 )
-from outrider.parsers.dumps.stalls import OUTLIER_PART, odd_ranks
-from outrider.signals import Subject
-
-
-def activity(process: ProcessStack) -> tuple[Activity, Frame | None]:
-    """Return what the process's main thread does, and the frame that shows it."""
-    thread = process.main
-    if thread is None:
-        return "unknown", None
-    return thread_activity(thread)
+from outrider.parsers.dumps.stalls import OUTLIER_PART, Stall
+from outrider.signals import StackLocation, StacksPayload, Subject
 
 
 def gil_holder(process: ProcessStack) -> Thread | None:
@@ -35,16 +28,6 @@ def gil_holder(process: ProcessStack) -> Thread | None:
     main = process.main
     return next(
         (thread for thread in process.threads if thread is not main and "gil" in thread.flags), None
-    )
-
-
-def signature(process: ProcessStack) -> str:
-    """Return the innermost frames as one text, to find processes that wait at the same location."""
-    thread = process.main
-    return (
-        ""
-        if thread is None
-        else " < ".join(f"{frame.function}@{frame.file}" for frame in thread.frames[:6])
     )
 
 
@@ -170,7 +153,7 @@ class RankState:
 
 
 def _rank_state(process: ProcessStack, context: Context, file: str | None) -> RankState:
-    what, frame = activity(process)
+    what, frame = thread_activity(process.main or Thread("", frozenset()))
     node = process.node or context.rank_subject(process.rank).node or context.node
     return RankState(process, what, frame, node, process.rank, file)
 
@@ -214,26 +197,24 @@ def _is_in_driver(state: RankState, kernel: dict[str, KernelReport]) -> bool:
     return (state.activity == "gpu" and state.blocked) or stuck
 
 
-def _outlier_ranks(
-    ranks: list[RankState], waiting: list[RankState], others: list[RankState]
-) -> list[RankState]:
-    """Return the few that do something else than the many, or that wait at another location."""
-    if others:
-        # Beside ranks in a collective, one that waits for its GPU is late too.
-        kinds = {at: state.activity.replace("gpu", "driver") for at, state in enumerate(ranks)}
-        is_one_node = len(waiting) > len(others) and len({state.node for state in others}) == 1
-        return others if is_one_node else [ranks[at] for at in odd_ranks(kinds, (), len(ranks))]
-    share = max(1, int(len(ranks) * OUTLIER_PART))
-    by_location: dict[str, list[RankState]] = defaultdict(list)
-    for rank_state in waiting:
-        by_location[signature(rank_state.process)].append(rank_state)
-    smallest = min(by_location.values(), key=len)
-    largest = max(by_location.values(), key=len)
-    return (
-        smallest
-        if len(by_location) == 2 and len(smallest) <= share and len(largest) > len(smallest)
-        else []
-    )
+def _awaited(ranks: list[RankState]) -> list[RankState]:
+    """Return the ranks that the others wait for, as a launcher or a witness would name them."""
+    nodes: dict[str | None, dict[int, RankState]] = defaultdict(dict)
+    for at, state in enumerate(ranks):
+        nodes[state.node][at] = state
+    stall = Stall(0.0)
+    for states in nodes.values():
+        stopped = tuple(at for at, state in states.items() if state.process.state == "T")
+        places = tuple(_location(at, state) for at, state in states.items())
+        stall.add(StacksPayload(places=places, uses={"stopped": stopped}), states, 0.0)
+    awaited = stall.awaited_ranks(len(ranks))
+    return [ranks[at] for at in awaited] if len(awaited) < len(ranks) else []
+
+
+def _location(at: int, state: RankState) -> StackLocation:
+    frames = state.process.main.frames if state.process.main else []
+    what = "gc" if state.activity == "gc" else activity_of(frames)
+    return StackLocation(ranks=(at,), activity=what, frames=tuple(map(str, frames[:6])))
 
 
 #: What the odd rank does -> (fault, culprit, response, repair, meaning).
@@ -382,8 +363,7 @@ def analyze_stacks(
         return _kernel_only(kernel, context)
     if len(ranks) == 1:
         return _analyze_single_stack(ranks[0], kernel, context)
-    outliers = _outlier_ranks(ranks, waiting, others)
-    if outliers:
+    if outliers := _awaited(ranks):
         return [_blame_outliers(outliers, ranks, kernel, context)]
     return _together(ranks, waiting, kernel, context)
 

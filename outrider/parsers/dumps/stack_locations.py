@@ -16,12 +16,15 @@ from outrider.signals import DevicesAt, RankWaits, SignalData, StackLocation
 #: Frames of the user's own code that are shown below the innermost frame.
 OWN_FRAMES: Final = 2
 FRAME_CHARS_MAX: Final = 120
-_LIBRARY: Final = re.compile(r"/torch/|/outrider/(?:sdk|launcher)/|-packages/|/lib/python3|^<")
+#: py-spy shortens paths, and adds native frames.
+_LIBRARY: Final = re.compile(
+    r"(?:^|/)torch/|/outrider/(?:sdk|launcher)/|-packages/|/lib/python3|^<|(?<!\.py)$"
+)
 _COMMUNICATION: Final = re.compile(
     r"/torch/(?:distributed|nn/parallel)/|/torch/_ops|/deepspeed/comm/"
 )
 #: DDP's all-reduce is awaited within the backward pass.
-_BACKWARD: Final = re.compile(r"/torch/autograd/")
+_BACKWARD: Final = re.compile(r"(?:^|/)torch/autograd/")
 
 
 def stacks_data(stacks: Mapping[int, Sequence[str]]) -> SignalData:

@@ -59,11 +59,13 @@ class _Rank:
     """A rank's newest answer, made at `t`.
 
     Attributes:
+        node: the first rank of its node.
         use: a `ProcessUse`, and `use_t` since when it has shown that.
         free_t: when it was last seen outside a wait for its peers.
     """
 
     t: float
+    node: int
     place: StackLocation
     use: str
     use_t: float
@@ -96,8 +98,10 @@ class Stall:
     work_t: float = -inf
     compile_t: float = -inf
     _circle: dict[str, list[int]] | None = None
+    _calls: Counter[str] = field(default_factory=Counter)
+    _ops: Counter[str] = field(default_factory=Counter)
 
-    def add(self, sample: StacksPayload, of: Container[int], t: float) -> None:
+    def add(self, sample: StacksPayload, of: Collection[int], t: float) -> None:
         """Add a node's answer. `of`: its ranks."""
         began_t = t - sample.uses_s
         uses = {rank: use for use, ranks in sample.uses.items() for rank in ranks}
@@ -106,6 +110,7 @@ class Stall:
         if sample.resumes is not None:
             self.resumes = self.resumes or sample.resumes
         self._circle = None
+        node = min(of, default=0)
         for place in sample.places:
             if place.activity not in WAITING and place.frames and len(self.sites) < SITES_MAX:
                 self.sites.add(" < ".join(place.frames))
@@ -116,7 +121,7 @@ class Stall:
                 use_t = before.use_t if before and before.use == use else began_t
                 free_t = before.free_t if before else self.progress_t
                 free_t = free_t if place.activity in WAITING else t
-                self.ranks[number] = _Rank(t, place, use, use_t, waits, free_t)
+                self.ranks[number] = _Rank(t, node, place, use, use_t, waits, free_t)
                 counts = {before.waits.calls if before else None, waits.calls} - {None}
                 if waits.compiles or use == "io" or len(counts) > 1:
                     self.work_t = t
@@ -130,13 +135,32 @@ class Stall:
         """Return the ranks that a signal has stopped."""
         return sorted(number for number, rank in self.ranks.items() if rank.use == "stopped")
 
-    def awaited_ranks(self, size: int) -> list[int]:
-        """Return the ranks that the others wait for. Of a circle, those in the rarest operation."""
-        if ranks := self.stopped_ranks() or next(iter(self.circle(size).values()), []):
-            return ranks
-        activities = {number: rank.place.activity for number, rank in self.ranks.items()}
-        pending = {number for number, rank in self.ranks.items() if rank.waits.is_pending}
-        return odd_ranks(activities, pending, size)
+    def awaited_ranks(self, size: int, pending: Container[int] = ()) -> list[int]:
+        """Return the ranks that the others wait for; none if the answers do not show that.
+
+        Args:
+            pending: ranks that another source shows to have an unfinished collective.
+        """
+        if stopped := self.stopped_ranks():
+            return stopped
+        if circle := self.circle(size):
+            rarest = self._rarity(next(iter(circle.values()))[0])
+            return sorted(n for same in circle.values() for n in same if self._rarity(n) == rarest)
+        ranks = dict(sorted(self.ranks.items()))
+        others = {n: rank for n, rank in ranks.items() if rank.place.activity not in WAITING}
+        # A host with an unfinished collective may spin anywhere.
+        free = {n for n, rank in ranks.items() if not (rank.waits.is_pending or n in pending)}
+        odd = [n for n, rank in others.items() if rank.place.activity not in UNCLEAR]
+        odd = odd or [n for n in others if n in free]
+        places = Counter(rank.place.frames for rank in ranks.values())
+        if not others and len(places) == 2 and len(free) == len(ranks) > 2:
+            # Only stacks are known, and all but a few are in the same collective.
+            [(usual, _)] = places.most_common(1)
+            odd = [n for n, rank in ranks.items() if rank.place.frames != usual]
+            odd *= all(ranks[n].place.activity == "collective" for n in ranks.keys() - odd)
+        is_one_node = len({ranks[n].node for n in odd}) == 1 and 2 * len(odd) < size
+        is_few = len(odd) <= max(1, OUTLIER_PART * size) or (is_one_node and bool(others))
+        return odd if is_few and 2 * (len(ranks) - len(odd)) >= size else []
 
     def holds_up_step(self, size: int) -> bool:
         """Return whether ranks have long waited for others in a step, as opposed to a start."""
@@ -178,12 +202,17 @@ class Stall:
                 for number, rank in sorted(self.ranks.items())
                 if rank.waits.pending and rank.is_blocked
             }
-            ops = {number: _name_call(waits.pending[0]) for number, waits in blocked.items()}
-            counts = Counter(ops.values())
+            self._ops = Counter(waits.pending[0].op for waits in blocked.values())
+            self._calls = Counter(_name_call(waits.pending[0]) for waits in blocked.values())
             self._circle = {}
-            for number in sorted(_circle(blocked, size), key=lambda at: (counts[ops[at]], at)):
-                self._circle.setdefault(ops[number], []).append(number)
+            for number in sorted(_circle(blocked, size), key=lambda at: (self._rarity(at), at)):
+                self._circle.setdefault(_name_call(blocked[number].pending[0]), []).append(number)
         return self._circle
+
+    def _rarity(self, number: int) -> tuple[int, int]:
+        """Return how many ranks wait in a rank's operation: in its group, and in any."""
+        call = self.ranks[number].waits.pending[0]
+        return self._calls[_name_call(call)], self._ops[call.op]
 
     def may_prove(self, size: int) -> bool:
         """Return whether further answers may soon prove a hang."""
@@ -289,20 +318,6 @@ def hang_limit(
             reason = f"its process group would time out after {timeout:g} s"
             limits.append(HangLimit(seconds, reason, "watchdog", rank.t))
     return min(limits)
-
-
-def odd_ranks(activities: Mapping[int, str], pending: Container[int], size: int) -> list[int]:
-    """Return the few ranks that do something of their own while most others wait.
-
-    Args:
-        activities: of the ranks that were asked.
-        pending: the ranks with an unfinished collective. Their hosts may spin anywhere.
-    """
-    others = {rank: what for rank, what in sorted(activities.items()) if what not in WAITING}
-    clear = [rank for rank, what in others.items() if what not in UNCLEAR]
-    odd = clear or [rank for rank in others if rank not in pending]
-    is_few = len(odd) <= max(1, OUTLIER_PART * size)
-    return odd if is_few and 2 * (len(activities) - len(odd)) >= size else []
 
 
 def name_ranks(ranks: Collection[int]) -> str:

@@ -14,7 +14,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from outrider.signals import CollectiveTimeoutPayload, GroupRecord
+from outrider.parsers.dumps.stalls import Stall
+from outrider.signals import (
+    CollectiveTimeoutPayload,
+    GroupRecord,
+    PendingCall,
+    RankWaits,
+    StackLocation,
+    StacksPayload,
+)
 
 #: `CollectiveWait.op` of sends and receives, whose numbers each rank counts for itself.
 TRANSFER = "send or receive"
@@ -72,7 +80,7 @@ class CollectiveWait:
     reported nothing; `stuck`: the absent ones' devices do not come to it, because of what they have
     queued before; `unfinished`: they are stuck in an earlier collective that others completed;
     `running`: those of the waiting whose devices are in it; `mismatch`: how the calls differ, and
-    `outliers` the ranks that differ from the others.
+    `calls` that of each rank then.
     """
 
     group: str
@@ -85,7 +93,7 @@ class CollectiveWait:
     stuck: bool = False
     unfinished: bool = False
     mismatch: str = ""
-    outliers: tuple[int, ...] = ()
+    calls: Mapping[int, str] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,11 +154,10 @@ def find_waits(
 
     Arguments: see `head_of_chain`.
     """
-    used = _operations(progress, groups)
     found = []
     for name, members in _instances(progress, groups, size):
         here = {rank: progress[rank][name] for rank in members if name in progress.get(rank, {})}
-        if here and (wait := _wait(name, members, here, used[_family(name, groups)])) is not None:
+        if here and (wait := _wait(name, members, here)) is not None:
             found.append(wait)
         found += _transfers(name, members, here)
     return found
@@ -197,9 +204,11 @@ def head_of(waits: Iterable[CollectiveWait]) -> Head | None:
         rank for wait in waits if wait.absent or wait.unknown for rank in wait.waiting
     )
     if bad := [wait for wait in waits if wait.mismatch]:
-        outliers = tuple(sorted({rank for wait in bad for rank in wait.outliers}))
-        first = next((wait for wait in bad if wait.outliers), bad[0])
-        who = f"rank {first.outliers[0]} calls" if first.outliers else "ranks call"
+        outliers = tuple(ranks_in_circle(waits))
+        if len(outliers) >= sum(len(wait.calls) for wait in bad):
+            outliers = ()  # no call is rarer than another
+        first = next((wait for wait in bad if outliers and outliers[0] in wait.calls), bad[0])
+        who = f"rank {outliers[0]} calls" if len(outliers) == 1 else "ranks call"
         text = (
             f"{who} another collective {first.number} of {first.group} than the others: "
             f"{first.mismatch}"
@@ -229,12 +238,29 @@ def head_of(waits: Iterable[CollectiveWait]) -> Head | None:
     return None
 
 
+def ranks_in_circle(waits: Sequence[CollectiveWait]) -> list[int]:
+    """Return the ranks to name if some wait for each other. Calls that differ come first."""
+    differing = {rank for wait in waits for rank in wait.calls}
+    waiting = {rank for wait in waits for rank in wait.waiting}
+    pending: dict[int, list[PendingCall]] = defaultdict(list)
+    for index, wait in enumerate(waits):
+        absent = () if differing else tuple(sorted(waiting.intersection(wait.absent))[:16])
+        calls = wait.calls or dict.fromkeys(set(wait.waiting) - differing, wait.op)
+        for rank, op in calls.items():
+            pending[rank].append(PendingCall(f"{index} {wait.group}", 1, 0, op, absent))
+    answers = tuple(RankWaits(rank=rank, pending=tuple(calls)) for rank, calls in pending.items())
+    place = StackLocation(ranks=tuple(pending), activity="collective")
+    stall = Stall(0.0)
+    stall.add(StacksPayload(places=(place,), waits=answers), pending, 0.0)
+    return stall.awaited_ranks(len(pending))
+
+
 def _name(wait: CollectiveWait) -> str:
     return f"a {TRANSFER}" if wait.op == TRANSFER else f"collective {wait.number}"
 
 
 def _wait(
-    name: str, members: Sequence[int], here: Mapping[int, GroupProgress], used: Counter[str]
+    name: str, members: Sequence[int], here: Mapping[int, GroupProgress]
 ) -> CollectiveWait | None:
     """Return what the members of one group wait for; None: nothing is under way."""
     if any(position.size for position in here.values()):
@@ -282,7 +308,7 @@ def _wait(
             return None
         absent = [rank for rank, position in here.items() if position.started < number]
         stuck = bool(absent)
-    mismatch, outliers = _mismatch({rank: here[rank] for rank in waiting}, number, used)
+    mismatch, calls = _mismatch({rank: here[rank] for rank in waiting}, number)
     call = next((call for rank in waiting if (call := here[rank].call_at(number))), None)
     return CollectiveWait(
         group=name,
@@ -295,14 +321,12 @@ def _wait(
         stuck=stuck,
         unfinished=stuck and set(absent) <= set(stopped),
         mismatch=mismatch,
-        outliers=outliers,
+        calls=calls,
     )
 
 
-def _mismatch(
-    waiting: Mapping[int, GroupProgress], number: int, used: Counter[str]
-) -> tuple[str, tuple[int, ...]]:
-    """Return how the calls of one number differ, and whose is the odd one.
+def _mismatch(waiting: Mapping[int, GroupProgress], number: int) -> tuple[str, dict[int, str]]:
+    """Return how the calls of one number differ, and that of each rank.
 
     They differ in operation, or in sizes that must be equal.
     """
@@ -314,29 +338,16 @@ def _mismatch(
         for rank, position in waiting.items()
         if (call := position.call_at(number)) is not None
     }
-    kinds: dict[str, list[int]] = defaultdict(list)
-    for rank, call in calls.items():
-        kinds[_kind(call.op)].append(rank)
-    if len(kinds) > 1:
-        return f"operations {', '.join(sorted(kinds))}", _outlier_rank(kinds, used)
-    sizes: dict[str, list[int]] = defaultdict(list)
-    for rank, call in calls.items():
-        if call.sizes and call.op.lower() in EQUAL_SIZES:
-            sizes[call.sizes].append(rank)
-    if len(sizes) > 1:
-        return f"sizes {', '.join(sorted(sizes)[:4])}", _outlier_rank(sizes, Counter())
-    return "", ()
-
-
-def _outlier_rank(kinds: Mapping[str, Sequence[int]], used: Counter[str]) -> tuple[int, ...]:
-    """Return the one rank that differs from all the others of its group.
-
-    A pair has no majority: there it is the one whose operation no other group of this kind uses.
-    """
-    few_kind, few = min(kinds.items(), key=lambda item: (len(item[1]), used[item[0]]))
-    total = sum(map(len, kinds.values()))
-    alone = len(few) == 1 and (total > 2 or (used[few_kind] == 1 and sum(used.values()) > 2))
-    return tuple(few) if alone else ()
+    kinds = {rank: _kind(call.op) for rank, call in calls.items()}
+    sizes = {
+        rank: call.sizes
+        for rank, call in calls.items()
+        if call.sizes and call.op.lower() in EQUAL_SIZES
+    }
+    for what, by_rank in (("operations", kinds), ("sizes", sizes)):
+        if len(different := sorted(set(by_rank.values()))) > 1:
+            return f"{what} {', '.join(different[:4])}", by_rank
+    return "", {}
 
 
 def _kind(op: str) -> str:
@@ -417,28 +428,6 @@ def _instances(
             )
             found.append((name, reported + silent if lacks else reported))
     return found
-
-
-def _operations(
-    progress: Mapping[int, Mapping[str, GroupProgress]], groups: Groups
-) -> dict[str, Counter[str]]:
-    """Return how many ranks name each operation, by kind of group."""
-    used: dict[str, Counter[str]] = defaultdict(Counter)
-    families: dict[str, str] = {}
-    for rank_groups in progress.values():
-        for name, position in rank_groups.items():
-            family = families.get(name) or families.setdefault(name, _family(name, groups))
-            if position.call is not None:
-                used[family][_kind(position.call.op)] += 1
-            elif position.calls:
-                used[family].update({_kind(call.op) for call in position.calls.values()})
-    return used
-
-
-def _family(name: str, groups: Groups) -> str:
-    """Return `pp` for `pp_17`: groups of one kind call the same operations."""
-    base, _, index = name.rpartition("_")
-    return base if name not in groups and index.isdecimal() else name
 
 
 # --- without records: what the GPUs of a hung job do ---

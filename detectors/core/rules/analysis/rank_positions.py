@@ -11,7 +11,7 @@ from math import inf
 
 from detectors.core.rules.analysis.collective_waits import Groups, Head, head_of_chain
 from detectors.core.rules.analysis.device_positions import STILL_SECONDS, DevicePositions
-from outrider.parsers.dumps.stalls import WAITING, Stall, name_ranks, odd_ranks
+from outrider.parsers.dumps.stalls import WAITING, Stall, name_ranks
 from outrider.signals import GroupRecord
 
 #: Records come one by one; this long after the newest one no more are awaited.
@@ -135,14 +135,16 @@ class RankPositions:
             return None if head.missing else head
         return head if rest == head.ranks else replace(head, ranks=rest, text=_absent_text(rest))
 
+    def has_pending(self, rank: int) -> bool:
+        """Return whether a rank's record has an unfinished collective."""
+        record = self._records.get(rank)
+        return record is not None and any(group.is_pending for group in record.groups.values())
+
     def is_waiting(self, rank: int) -> bool:
         """Return whether a rank has an unfinished collective, or a stack that waits."""
-        record = self._records.get(rank)
-        pending = record is not None and any(
-            position.is_pending for position in record.groups.values()
-        )
         answer = self.stall.ranks.get(rank)
-        return pending or bool(answer and answer.waits.is_pending) or self.activity(rank) in WAITING
+        is_pending = self.has_pending(rank) or bool(answer and answer.waits.is_pending)
+        return is_pending or self.activity(rank) in WAITING
 
     # --- stacks ---
 
@@ -153,13 +155,6 @@ class RankPositions:
     def ranks_in(self, activity: str) -> list[int]:
         """Return the ranks whose stacks show an activity."""
         return sorted(rank for rank in self.stall.ranks if self.activity(rank) == activity)
-
-    def outlier_ranks(self, size: int) -> list[int]:
-        """Return the few ranks whose stacks show work of their own while most others wait."""
-        if self.is_moving():
-            return []
-        activities = {rank: answer.place.activity for rank, answer in self.stall.ranks.items()}
-        return odd_ranks(activities, set(filter(self.is_waiting, activities)), size)
 
     # --- RAS ---
 

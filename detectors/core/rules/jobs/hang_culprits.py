@@ -10,7 +10,7 @@ for the whole job.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.state import ClusterState
@@ -72,19 +72,26 @@ class Culprits:
         state, positions = self.state, self.positions
         charge = Charge(Subject(job=state.key), text)
         head = positions.head(state.groups, state.size) if has_records else None
-        outliers, loading = positions.outlier_ranks(state.size), self._loading_ranks()
-        if head is not None and head.missing and outliers:
-            head = head if tuple(outliers) == head.ranks else None  # a record may be lost
-        if len(self.stuck) == 1 and (head is None or head.ranks == tuple(self.stuck)):
+        stall, loading = positions.stall, self._loading_ranks()
+        outliers = stall.awaited_ranks(state.size, set(filter(positions.has_pending, stall.ranks)))
+        is_proven = bool(stall.stopped_ranks() or stall.circle(state.size))
+        if len(outliers) == len(stall.stopped_ranks()) == state.size:
+            outliers, is_proven = [], False  # it is suspended
+        outliers = [] if positions.is_moving() and not is_proven else outliers
+        if head is not None and (is_proven or (head.missing and outliers)):
+            # A record may be lost, and a chain of records may end at a bystander.
+            head = head if tuple(outliers) == head.ranks or head.desync else None
+        named = tuple(outliers) if is_proven else head and head.ranks
+        if len(self.stuck) == 1 and named in (None, tuple(self.stuck)):
             [(rank, process)] = self.stuck.items()
             self._name(charge, [rank], process, f"rank {rank} {STUCK_STATES[process][0]}")
             charge.culprit = STUCK_STATES[process][1]
-        elif positions.stall.circle(state.size) and not (head and head.desync):
-            ranks = positions.stall.awaited_ranks(state.size)
-            self._name(charge, ranks, "circle", f"the job waits for {name_ranks(ranks)}")
+        elif is_proven and not (head and head.desync):
+            code = "process_stopped" if stall.stopped_ranks() else "circle"
+            self._name(charge, outliers, code, f"the job waits for {name_ranks(outliers)}")
             charge.culprit = "app"
         elif head is not None:
-            self._blame_head(charge, head)
+            self._blame_head(charge, replace(head, ranks=tuple(outliers)) if is_proven else head)
         elif outliers:
             self._name(charge, outliers, "odd_stack", f"the others wait for {name_ranks(outliers)}")
             charge.culprit = self._host_culprit(outliers, None)
