@@ -95,6 +95,7 @@ class PausingJob:
     Attributes:
         timeout_seconds: of its process group; `owner_seconds`: its owner's limit.
         resumes: as its launchers report it.
+        has_sdk: its ranks report their phases.
     """
 
     def __init__(
@@ -106,8 +107,10 @@ class PausingJob:
         self.timeout_seconds = 1800.0
         self.owner_seconds: int | None = None
         self.resumes: bool | None = None
+        self.has_sdk = True
         self._paused_t = 0.0
         self.votes: list[Vote] = []
+        self.verdicts: list[Verdict] = []
         self._policy = policy or Policy(mode="act")
         self.step_seconds = step_seconds
         self._chance = random.Random(seed)  # noqa: S311
@@ -140,7 +143,7 @@ class PausingJob:
         began = self._paused_t = self.now
         self.votes.clear()
         self._asked_t = None
-        for rank in range(RANKS):
+        for rank in range(RANKS * self.has_sdk):
             step = self.step + 1 if kind.is_in_step else None
             self.send("phase", "train", rank, situation="stalled", open_step=step)
         while self.now < began + seconds:
@@ -190,6 +193,7 @@ class PausingJob:
         return found | times | calls
 
     def _note(self, decisions: list[Decision]) -> None:
+        self.verdicts += [vote.verdict for vote in decisions if isinstance(vote, Vote)]
         for decision in decisions:
             if isinstance(decision, CopyRequest) and decision.stalled and self._asked_t is None:
                 self._asked_t = self.now

@@ -7,6 +7,7 @@ import pytest
 from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import FaultRule, Policy, ScopeRule
+from outrider.incidents import Verdict
 from outrider.signals import PendingCall, Signal
 from testbed.hangs.pausing_job import (
     HANGS,
@@ -101,6 +102,35 @@ def test_a_hang_in_a_first_step_is_named(steps, kind, is_named):
     job.train(steps)
     assert job.pause(kind, 31) is None
     assert {vote.subject.rank for vote in job.votes} == ({1} if is_named else set())
+
+
+def without_sdk(policy=None):
+    job = PausingJob(policy)
+    job.has_sdk = False
+    job.send("job", 1, launcher=True, slots=[(f"n{rank + 1}", 0) for rank in range(4)])
+    return job
+
+
+@pytest.mark.parametrize("start_seconds", [0, 200, 207, 1000])
+def test_a_hang_in_the_first_step_of_a_script_without_the_sdk_is_named(start_seconds):
+    job = without_sdk()
+    assert job.pause(HANGS["sleep"], start_seconds, range(4)) is None and not job.votes
+    assert job.pause(HANGS["loop"], 31) is None
+    assert {(vote.subject.rank, vote.response) for vote in job.votes} == {(1, "page")}
+    job.pause(HANGS["sleep"], 45, range(4))
+    assert job.verdicts[-1] is not Verdict.FAULTY
+
+
+@pytest.mark.parametrize("kind", ["stopped", "mismatch"])
+def test_proof_holds_in_the_first_step_of_a_script_without_the_sdk(kind):
+    job = without_sdk()
+    job.pause(HANGS["sleep"], 200, range(4))
+    assert job.pause(HANGS[kind], 700) < 45
+
+
+def test_a_launchers_job_that_makes_no_steps_is_left_alone():
+    job = without_sdk(Policy(init_seconds=100.0, compile_seconds=200.0))
+    assert job.pause(HANGS["sleep"], 8000, range(4)) is None and not job.votes
 
 
 def test_ranks_that_are_all_in_one_collective_may_only_transfer_slowly():

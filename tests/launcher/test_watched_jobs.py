@@ -67,6 +67,28 @@ def test_one_site_restarts_its_job_and_the_other_names_a_hung_rank(start: Start,
     assert "the site's log: " in end(hung)[2]
 
 
+HANGS_AT_ONCE = """
+import os, time, torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters())
+model(torch.ones(2)).sum().backward()
+if torch.distributed.get_rank() == 1:
+    open(os.environ["FAULTS_FOLDER"] + "/hang-1", "w").close()
+    time.sleep(3600)
+torch.distributed.all_reduce(model.weight.grad)
+"""
+
+
+def test_a_site_names_a_hang_in_the_first_step_without_the_sdk(start: Start, tmp_path: Path):
+    hung = start(HANGS_AT_ONCE, "--watch", "--nproc-per-node=2", **patient_watch(tmp_path / "f"))
+    first = next(line for line in hung.stderr if "opened" in line)
+    assert "(job.hang) opened" in first
+    assert "the others wait for rank 1; stacks: rank 1: sleep (" in first
+    hung.terminate()
+    end(hung)
+
+
 #: The agent allocates a restarted rank's area only when that rank has restored.
 HELD_ALLOCATION = """
 import os, sys, time

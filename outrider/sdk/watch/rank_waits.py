@@ -51,7 +51,16 @@ class WaitReader:
             found |= _pending_calls(_dumps(only_active=False))
             if _has_own_threads(training_thread):  # one of them may still make the missing call
                 found.pop("pending", None)
+            found.setdefault("in_step", _is_in_step(training_thread, pending))
         return found
+
+
+def _is_in_step(training_thread: int, pending: list[Any]) -> bool:
+    """Return whether a script without a run waits in a forward pass, or reduces tensors."""
+    frames = traceback.walk_stack(sys._current_frames().get(training_thread))
+    return any(frame.f_code.co_name == "_call_impl" for frame, _ in frames) or any(
+        re.search(r"reduce(?!_barrier)", entry["profiling_name"]) for entry in pending
+    )
 
 
 def has_pending_calls() -> bool:

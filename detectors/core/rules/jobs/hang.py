@@ -60,6 +60,8 @@ ASK_AHEAD_SECONDS = 12.0
 ASK_AGAIN_SECONDS = (5.0, 15.0, 25.0, 40.0)
 #: The same while answers may be about to prove a hang, and how long before a limit they are asked.
 CONFIRM_SECONDS = 5.0
+#: The longest time between requests before an attempt's first step.
+START_ASK_SECONDS = 12.0
 #: A job counts as suspended for this long after its scheduler has reported it; then it is asked
 #: again.
 SUSPENSION_SECONDS = 30.0
@@ -439,7 +441,8 @@ class HangRule(Rule):
             [
                 state
                 for state in states
-                if state.is_watched and not state.ended and state.outcome is None
+                if (state.is_watched or state.job.launcher)
+                and not (state.ended or state.outcome is not None)
             ],
             now,
         )
@@ -513,8 +516,15 @@ class HangRule(Rule):
         # Times are compared as sums, the very numbers that the deadline was set for.
         start_t = state.hang_clock_start_t
         limit = self._limit(state, known, hard)
+        # A launcher's job without the SDK may never make steps, so only its ranks show a stall.
+        is_unreported = state.job.launcher and not (state.is_watched or known.timeouts)
+        is_starting = bool(is_first) and not state.stepping and now < start_t + hard
+        if is_unreported:
+            limit = HangLimit() if limit.ground == "chosen" else limit
+            if not (is_starting or known.stall.ranks):
+                return None
         limit_t = start_t + limit.seconds
-        report_t = start_t + (hard if soft is None else soft)
+        report_t = start_t + (soft if soft is not None else inf if is_unreported else hard)
         for when in (report_t, limit_t - CONFIRM_SECONDS, limit_t):
             if when > now:
                 self._judge_at(state, when)
@@ -524,13 +534,15 @@ class HangRule(Rule):
         if self.thresholds.is_ongoing:
             seconds = min(report_t - start_t, self.policy.hang_seconds_min)
             is_urgent = limit.seen_t < inf and limit_t - FRESH_SECONDS <= now < limit_t + 60.0
-            if known.requests and (is_urgent or known.stall.may_prove(state.size)):
-                known.requests.next_t = min(
-                    known.requests.next_t, known.requests.last_t + CONFIRM_SECONDS
-                )
+            if (asked := known.requests) and (is_urgent or known.stall.may_prove(state.size)):
+                asked.next_t = min(asked.next_t, asked.last_t + CONFIRM_SECONDS)
+            elif asked and is_starting and known.stall.ranks:  # the first step may begin any time
+                asked.next_t = min(asked.next_t, asked.last_t + START_ASK_SECONDS)
             self._ask_ranks(state, start_t + max(seconds - ASK_AHEAD_SECONDS, seconds / 2), now)
         is_over = limit.is_reached(start_t, now)
         if now < report_t and not is_over:
+            if is_unreported and known.fault:  # no step may ever show that
+                self._progressed(state, now, "its ranks no longer wait")
             return None
         if self._awaits_node_verdict(state, now):
             # Also past the limit: a restart now would start the job on the silent node again.
