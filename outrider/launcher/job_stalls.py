@@ -93,7 +93,8 @@ class JobStalls:
                 PROOF_SECONDS, PAUSE_FACTOR * self._longest_seconds
             )
             site_reports = site_acts and self._has_stepped  # before that it may expect no steps
-            is_due = is_long and not (self._is_logged or site_reports or stall.is_working(now))
+            is_working = stall.is_working(now, is_first_step=not self._has_stepped)
+            is_due = is_long and not (self._is_logged or site_reports or is_working)
             if is_due and (is_training or stall.holds_up_step(size)):
                 self._is_logged = True
                 self._log(f"{self.describe(size, now)}; {self._limit.text()}")

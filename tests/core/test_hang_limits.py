@@ -114,7 +114,8 @@ def without_sdk(policy=None):
 @pytest.mark.parametrize("start_seconds", [0, 200, 207, 1000])
 def test_a_hang_in_the_first_step_of_a_script_without_the_sdk_is_named(start_seconds):
     job = without_sdk()
-    assert job.pause(HANGS["sleep"], start_seconds, range(4)) is None and not job.votes
+    imports = PauseKind((("io", "train.py:1:import_module"),))
+    assert job.pause(imports, start_seconds, range(4)) is None and not job.votes
     assert job.pause(HANGS["loop"], 31) is None
     assert {(vote.subject.rank, vote.response) for vote in job.votes} == {(1, "page")}
     job.pause(HANGS["sleep"], 45, range(4))
@@ -126,6 +127,12 @@ def test_proof_holds_in_the_first_step_of_a_script_without_the_sdk(kind):
     job = without_sdk()
     job.pause(HANGS["sleep"], 200, range(4))
     assert job.pause(HANGS[kind], 700) < 45
+
+
+def test_a_rank_that_reads_while_the_others_wait_in_the_first_step_is_not_reported():
+    job = without_sdk()
+    assert job.pause(PauseKind(PAUSES["storage"].samples[:1], is_in_step=True), 300) is None
+    assert not job.votes
 
 
 def test_a_launchers_job_that_makes_no_steps_is_left_alone():

@@ -88,6 +88,7 @@ class Stall:
         resumes: whether its launchers have seen it resume; None: they have seen no need to.
         sites: the stacks at which ranks were found that wait for no peer.
         work_t: when a rank last read, wrote or compiled, or its collectives advanced.
+        work_after_t: some of that work is known to have been done after this time.
     """
 
     progress_t: float
@@ -96,6 +97,7 @@ class Stall:
     resumes: bool | None = None
     sites: set[str] = field(default_factory=set)
     work_t: float = -inf
+    work_after_t: float = -inf
     compile_t: float = -inf
     _circle: dict[str, list[int]] | None = None
     _calls: Counter[str] = field(default_factory=Counter)
@@ -125,10 +127,16 @@ class Stall:
                 counts = {before.waits.calls if before else None, waits.calls} - {None}
                 if waits.compiles or use == "io" or len(counts) > 1:
                     self.work_t = t
+                    after_t = t if waits.compiles else before.t if before else -inf
+                    self.work_after_t = max(self.work_after_t, after_t)
                 self.compile_t = t if waits.compiles else self.compile_t
 
-    def is_working(self, now: float) -> bool:
+    def is_working(self, now: float, *, is_first_step: bool) -> bool:
         """Return whether its ranks have lately done something that a hung job does not."""
+        waits = (rank for rank in self.ranks.values() if rank.waits.still_s >= FRESH_SECONDS)
+        waited_t = min((rank.t - rank.waits.still_s for rank in waits), default=-inf)
+        if is_first_step and self.work_after_t < waited_t:
+            return False  # that was the work of its start
         return now < self.work_t + WORK_SECONDS and not self.stopped_ranks()
 
     def stopped_ranks(self) -> list[int]:

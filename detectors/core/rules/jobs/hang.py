@@ -554,7 +554,8 @@ class HangRule(Rule):
             text += f" (its usual step takes {state.steps.value:.2f} s)"
         if phase == "train" or (phase == "end" and state.unfinished):
             text += early_ends(state)
-        is_working = known.stall.is_working(now) or known.positions.is_moving()
+        is_working = known.stall.is_working(now, is_first_step=not state.stepping)
+        is_working = is_working or known.positions.is_moving()
         is_known = self._pauses.like(state.run, sites_of(known.stall), state.step) is not None
         known.limit = limit
         known.is_expected = (
