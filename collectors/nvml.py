@@ -15,7 +15,13 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, InstalledGpu, count_on_bus
+from collectors.runtime.gpu_inventory import (
+    GpuInventory,
+    GpuNames,
+    InstalledGpu,
+    count_on_bus,
+    is_passed_through,
+)
 from collectors.runtime.gpu_users import GpuUsers
 from collectors.runtime.nvlink_fabric import read_fabric
 from collectors.runtime.types import (
@@ -476,8 +482,9 @@ class Nvml(Collector):
     def _expected(self) -> int:
         if 0 < self.context.gpus <= GPUS_MAX:
             return self.context.gpus
-        on_bus = count_on_bus(self.context.section.sysfs_root)
-        return max(len(self._inventory.all()), on_bus) or self.context.gpus
+        sysfs, proc = self.context.section.sysfs_root, self.context.section.proc_root
+        known = sum(not is_passed_through(sysfs, gpu.pci) for gpu in self._inventory.all())
+        return max(known, count_on_bus(sysfs, proc)) or self.context.gpus
 
     def _read_without_driver(self, error: NoDriverError, now: float) -> Outcome:
         """Report that no GPU is seen if the node should have some; that is a fact, not an error."""

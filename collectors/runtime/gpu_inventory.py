@@ -4,6 +4,8 @@ A GPU that fell off the bus answers nothing, so its index and UUID must be known
 NVML collector writes one small file; collectors that see only bus addresses read it.
 """
 
+import os
+import re
 from pathlib import Path
 from typing import TypedDict
 
@@ -14,6 +16,7 @@ from outrider.base.pci_addresses import normal_pci
 from outrider.protocol.wire import UNREADABLE
 
 FILE = "gpus.json"
+DEVICE_FOLDER = "/dev"
 
 
 class GpuNames(TypedDict):
@@ -36,11 +39,29 @@ class InstalledGpu(msgspec.Struct, frozen=True, kw_only=True):
 _decode_gpus = msgspec.json.Decoder(list[InstalledGpu]).decode
 
 
-def count_on_bus(sysfs_root: str) -> int:
+def is_passed_through(sysfs_root: str, pci: str) -> bool:
+    """Return whether the GPU at `dddd:bb:dd` is set aside for a virtual machine."""
+    return "vfio" in Path(sysfs_root, "bus/pci/devices", f"{pci}.0", "driver").resolve().name
+
+
+def _is_withheld(proc_root: str, address: str) -> bool:
+    """Return whether NVML may not see a GPU: it is excluded, or was not given to this container."""
+    folder = Path(proc_root, "driver/nvidia/gpus")
+    listed = list_folder(folder)
+    if listed and address not in listed:  # the container runtime mounts only the visible ones
+        return True
+    text = read_text(folder / address / "information") or ""
+    if re.search(r"(?m)^GPU Excluded:\s+Yes", text):
+        return True
+    minor = re.search(r"(?m)^Device Minor:\s+(\d+)", text)
+    return minor is not None and not os.access(f"{DEVICE_FOLDER}/nvidia{minor[1]}", os.R_OK)
+
+
+def count_on_bus(sysfs_root: str, proc_root: str) -> int:
     """Return how many GPUs the PCI bus has for NVIDIA's driver, whether they work or not.
 
     A failed probe leaves a GPU without a driver, so those of a model that the driver has count
-    too. Virtual functions do not, nor GPUs that are passed to a virtual machine.
+    too. Virtual functions do not, nor GPUs that are passed to a virtual machine or withheld.
     """
     bus = Path(sysfs_root, "bus/pci")
 
@@ -48,9 +69,10 @@ def count_on_bus(sysfs_root: str) -> int:
         return tuple(read_text(bus / "devices" / address / name) for name in ("vendor", "device"))
 
     bound = {name for name in list_folder(bus / "drivers/nvidia") if ":" in name}
-    models = set(map(model, bound))
+    usable = {name for name in bound if not _is_withheld(proc_root, name)}
+    models = set(map(model, usable))
     return sum(
-        (name in bound or not (bus / "devices" / name / "driver").exists())
+        (name in usable or not (bus / "devices" / name / "driver").exists())
         and model(name) in models
         and not (bus / "devices" / name / "physfn").exists()
         for name in (list_folder(bus / "devices") if bound else ())

@@ -44,7 +44,11 @@ class Bench:
         self.now = 0.0
 
     def start(self, expected: int = 0) -> Nvml:
-        section = CollectorsSection(nvml_library=str(self.library), sysfs_root=str(self.folder))
+        section = CollectorsSection(
+            nvml_library=str(self.library),
+            sysfs_root=str(self.folder),
+            proc_root=str(self.folder / "proc"),
+        )
         context = CollectorContext(
             node="n1", boot="b1", state_dir=str(self.folder), section=section, gpus=expected
         )
@@ -404,6 +408,35 @@ def test_the_bus_shows_a_gpu_that_was_lost_before_the_start(bench, configured, n
     bench.start(expected=configured)
     (count,) = bench.of(bench.read(), "gpu_count")
     assert (count.value, count.data["expected"]) == (8, expected)
+
+
+@pytest.mark.parametrize(
+    ("ninth", "expected"), [("broken", 9), ("unlisted", 8), ("no_device", 8), ("excluded", 8)]
+)
+def test_a_gpu_that_is_withheld_from_the_agent_is_not_missing(bench, monkeypatch, ninth, expected):
+    monkeypatch.setattr("collectors.runtime.gpu_inventory.DEVICE_FOLDER", str(bench.folder))
+    for number in range(9):
+        plug_in(bench.folder, number)
+        case = ninth if number == 8 else None
+        if case != "no_device":
+            (bench.folder / f"nvidia{number}").touch()
+        if case != "unlisted":
+            folder = bench.folder / f"proc/driver/nvidia/gpus/0000:{number:02x}:00.0"
+            folder.mkdir(parents=True)
+            excluded = "Yes" if case == "excluded" else "No"
+            text = f"Device Minor: \t {number}\nGPU Excluded:\t {excluded}\n"
+            (folder / "information").write_text(text)
+    (count,) = bench.of(bench.read(), "gpu_count")
+    assert (count.value, count.data["expected"]) == (8, expected)
+
+
+@pytest.mark.parametrize(("driver", "expected"), [("vfio-pci", 7), (None, 8), ("nouveau", 8)])
+def test_a_known_gpu_that_goes_to_a_virtual_machine_is_not_missing(bench, driver, expected):
+    bench.read()
+    plug_in(bench.folder, 0x8B, driver)
+    bench.gpus.set_count(7)
+    (count,) = bench.of(bench.read(), "gpu_count")
+    assert (count.value, count.data["expected"]) == (7, expected)
 
 
 @pytest.mark.parametrize(("configured", "expected"), [(32, 8), (16, 16)])
