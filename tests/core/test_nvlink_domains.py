@@ -21,6 +21,8 @@ TEARDOWN = (45, "pid=7, name=python3, channel 0x00000002 caused by previous Xid 
 POISON = (94, "pid=7, name=python3, Contained: SM (0x1). RST: No, D-RST: No")
 IMEX = (154, "GPU recovery action changed from 0x0 (None) to 0x5 (Recover IMEX Domain)")
 RESET = (154, "GPU recovery action changed from 0x0 (None) to 0x1 (GPU Reset Required)")
+#: No Xid: the driver has refused a call.
+REFUSED = (None, "Check failed: Reset required [NV_ERR_RESET_REQUIRED] (0x00000062)")
 
 
 def make_cluster(source="nvml", spares=("far", "near")):
@@ -37,9 +39,16 @@ def make_cluster(source="nvml", spares=("far", "near")):
     return cluster
 
 
+def text_of(line):
+    return f"NVRM: Xid (PCI:0008:01:00): {line[0]}, {line[1]}" if line[0] else f"NVRM: {line[1]}"
+
+
 def log(cluster, node, line, **data):
-    text = f"NVRM: Xid (PCI:0008:01:00): {line[0]}, {line[1]}"
-    cluster.signal("xid", node=node, gpu=0, value=line[0], text=text, data=data)
+    if line == REFUSED:
+        data |= {"event": "gpu_reset_required"}
+        cluster.signal("kernel", node=node, source="kmsg", text=text_of(line), data=data)
+    else:
+        cluster.signal("xid", node=node, gpu=0, value=line[0], text=text_of(line), data=data)
 
 
 def end_ranks(cluster):
@@ -81,9 +90,10 @@ def test_only_a_node_with_a_failed_link_of_its_own_leaves_service(failed, seed):
 @pytest.mark.parametrize("seconds", [5, 45, 200])
 @pytest.mark.parametrize("peers", [["n1"], ["n1", "n2", "n4"]])
 @pytest.mark.parametrize("late", ["n1", "n3"])
-def test_lines_that_arrive_late_leave_one_incident_and_one_node_out(late, peers, seconds):
+@pytest.mark.parametrize("reset", [[RESET], [REFUSED], [RESET, REFUSED]])
+def test_lines_that_arrive_late_leave_one_incident_and_one_node_out(reset, late, peers, seconds):
     cluster = make_cluster()
-    lines = {"n3": [LINK_DOWN, RESET]} | {node: [LOST_PACKETS, TEARDOWN, RESET] for node in peers}
+    lines = {"n3": [LINK_DOWN, RESET]} | {node: [LOST_PACKETS, TEARDOWN, *reset] for node in peers}
     written = cluster.now
     for node in sorted(lines, key=lambda node: node == late):
         cluster.run(seconds * (node == late))
@@ -97,6 +107,7 @@ def test_lines_that_arrive_late_leave_one_incident_and_one_node_out(late, peers,
 
 
 ECHOES = [[LOST_PACKETS, *rest] for rest in ([TEARDOWN], [POISON], [TEARDOWN, RESET])]
+ECHOES += [[LOST_PACKETS, TEARDOWN, *rest] for rest in ([REFUSED], [RESET, REFUSED])]
 
 
 @settings(max_examples=40)
@@ -108,10 +119,10 @@ def test_inspect_takes_out_the_nodes_that_a_live_site_does(nodes, reports):
     cluster = make_cluster()
     rows = []
     for second, (node, lines) in enumerate(zip(nodes, reports, strict=False)):
-        for code, text in lines:
-            log(cluster, node, (code, text))
+        for line in lines:
+            log(cluster, node, line)
             when = f"2026-10-02T03:01:42.{second}00+00:00"
-            rows.append(f"{when} {node} kernel: NVRM: Xid (PCI:0008:01:00): {code}, {text}\n")
+            rows.append(f"{when} {node} kernel: {text_of(line)}\n")
         cluster.run(0.1)
     end_ranks(cluster)
     done = CliRunner().invoke(inspect, ["--json", "-"], input="".join(rows), standalone_mode=False)
@@ -151,7 +162,9 @@ def test_a_gpu_that_was_lost_days_ago_restarts_no_job():
     assert (removed(cluster), ordered(cluster, "restart")) == ({"n3"}, [])
 
 
-@pytest.mark.parametrize("state", [{"recovery_action": 1}, {"fabric": ["route_unhealthy"]}])
+@pytest.mark.parametrize(
+    "state", [{"recovery_action": 1}, {"fabric": ["route_unhealthy"]}, {"error": "reset_required"}]
+)
 @pytest.mark.parametrize("failed", [["n3"], []])
 @pytest.mark.parametrize("showing", [RACK, ["n1"], [*RACK, "near"]])
 def test_what_peers_show_after_a_fault_is_part_of_it_while_it_lasts(showing, failed, state):
@@ -183,6 +196,48 @@ def test_lost_packets_of_one_node_name_it_and_its_own_switches():
     (incident,) = cluster.council.open.values()
     assert "GPUs of n2" in incident.explanation and "own switches" in incident.explanation
     assert not removed(cluster)
+
+
+@pytest.mark.parametrize("before", [[], [LOST_PACKETS], [LOST_PACKETS, TEARDOWN, RESET]])
+@pytest.mark.parametrize("source", ["nvml", None])
+def test_a_node_that_alone_refuses_calls_is_drained_unless_that_may_be_an_echo(source, before):
+    cluster = make_cluster(source)
+    for line in [*before, REFUSED]:
+        log(cluster, "near", line)
+    cluster.run(30)
+    assert ("gpu.missing", "gpu") in confirmed(cluster)
+    assert removed(cluster) == (set() if source and before else {"near"})
+
+
+def test_calls_that_peers_refuse_until_their_reset_remove_none_of_them():
+    cluster = make_cluster()
+    for node in RACK:
+        for line in [LINK_DOWN] if node == "n3" else [LOST_PACKETS, TEARDOWN]:
+            log(cluster, node, line)
+    for _ in range(3):
+        cluster.run(240)
+        for node in ("n1", "n2"):
+            log(cluster, node, REFUSED)
+    cluster.run(30)
+    assert (len(confirmed(cluster)), removed(cluster)) == (1, {"n3"})
+
+
+def test_a_domain_in_which_nvml_wants_a_reset_everywhere_is_one_incident():
+    cluster = make_cluster()
+    for _ in range(4):
+        for node in RACK:
+            cluster.signal("gpu_state", node=node, gpu=0, data={"error": "reset_required"})
+        cluster.run(10)
+    assert confirmed(cluster) == [("node.fabric", "switch")]
+
+
+def test_inspect_keeps_a_refused_call_that_is_no_part_of_a_fault():
+    lines = [("01", "n3", LINK_DOWN), ("01", "n1", LOST_PACKETS), ("01", "n1", TEARDOWN)]
+    lines += [("01", "n1", REFUSED), ("31", "n2", REFUSED)]
+    rows = (f"2026-10-02T03:{at}:42Z {node} kernel: {text_of(line)}\n" for at, node, line in lines)
+    done = CliRunner().invoke(inspect, ["--json", "-"], input="".join(rows), standalone_mode=False)
+    found = map(json.loads, done.stdout.splitlines())
+    assert sorted(each["subject"]["node"] for each in found) == ["n2", "n3"]
 
 
 def test_a_gpu_that_alone_needs_a_reset_after_lost_packets_is_named():

@@ -267,7 +267,7 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
         line: msgspec.structs.replace(signal, node=full_names.get(name or "", name) or UNNAMED_NODE)
         for name, machine in machines.items()
         for signal, line in machine.signals
-        if signal.kind == "xid"
+        if signal.kind == "xid" or signal.data.get("event") == "gpu_reset_required"
     }
     found = without_secondary_errors(found, xids, context)
     return FileBatch("kmsg", sources, found, unread=[unread], understood=understood, forms=forms)

@@ -31,7 +31,7 @@ def without_secondary_errors(
     """Return the findings with one for each fault of an NVLink domain.
 
     Args:
-        xids: the signal of each line that reports an Xid, with its machine.
+        xids: the signal of each line that reports an Xid or a needed reset, with its machine.
     """
     if not any(each.fault in ("gpu.nvlink", "node.fabric") for each in found):
         return list(found)
@@ -46,7 +46,13 @@ def without_secondary_errors(
     if len(nodes) < 2:
         return list(found)
     lines = [line for line in xids if xids[line].node in nodes]
-    lines.sort(key=lambda line: (times[line], xids[line].value == RECOVERY_ACTION))
+    lines.sort(
+        key=lambda line: (
+            times[line],
+            xids[line].kind != "xid",
+            xids[line].value == RECOVERY_ACTION,
+        )
+    )
     domains = dict.fromkeys(nodes, _UNNAMED_DOMAIN) | dict(context.nvlink_domains)
     recording = Recording(sorted(nodes), replace(context, nvlink_domains=domains))
     recording.lines_max = len(lines)
@@ -85,8 +91,9 @@ def without_secondary_errors(
 
 def _takes_part(found: Finding, times: Mapping[EvidenceLine, float]) -> bool:
     """Return whether a finding may be an NVLink fault or its echo."""
-    is_lone_verdict = {xid.xid for xid in found.xids} == {RECOVERY_ACTION}
-    if found.fault == "gpu.ecc_contained" or (found.fault == "gpu.other" and is_lone_verdict):
+    codes = {xid.xid for xid in found.xids}
+    is_reset = (found.fault, codes) in (("gpu.other", {RECOVERY_ACTION}), ("gpu.missing", set()))
+    if found.fault == "gpu.ecc_contained" or is_reset:
         return times[found.evidence[0]] > 0
     return found.fault in ("gpu.nvlink", "node.fabric", "gpu.fallen_off_bus")
 

@@ -105,7 +105,7 @@ class GpuStatusRule(Rule):
         if (gpu := self.cluster.gpus.find(signal, payload)) is None:
             return
         if payload.error or signal.source == "nvml":
-            self._follow("nvml_error", gpu, self._error(payload.error), now)
+            self._follow("nvml_error", gpu, self._error(gpu, payload.error, now), now)
         if payload.recovery_action is not None:
             recovery = self._recovery(gpu, payload.recovery_action, now)
             self._follow("recovery_action", gpu, recovery, now)
@@ -129,28 +129,36 @@ class GpuStatusRule(Rule):
         is_own = problems and not (is_new and self._fabrics.explains_state(gpu, now))
         self._follow("fabric", gpu, state if is_own else None, now)
 
-    def _error(self, error: str | None) -> _State | None:
+    def _error(self, gpu: Gpu, error: str | None, now: float) -> _State | None:
         text = f"NVML answers for the GPU with an error: {_join_names([error or ''])}"
         if error == RESET_REQUIRED:
             response = self.thresholds.response_for_single_layer("drain")
-            return _State(text, response=response, repair="reset_gpu")
+            return self._request(gpu, _State(text, response=response, repair="reset_gpu"), now)
         return _State(text, self.thresholds.gpu_readings, repair="reset_gpu") if error else None
 
     def _recovery(self, gpu: Gpu, action: float, now: float) -> _State | None:
-        if not action or self._fabrics.explains_state(gpu, now):
+        if not action:
             return None
-        response, repair = recovery_wanted(int(action))
         if action == RECOVER_IMEX:
-            return _State(_IMEX, 2, domain=domain_subject(self.cluster, gpu.node))
-        may_be_shared = self.cluster.nvlink.of(gpu.node)
-        return _State(
+            state = _State(_IMEX, 2, domain=domain_subject(self.cluster, gpu.node))
+            return self._request(gpu, state, now)
+        response, repair = recovery_wanted(int(action))
+        state = _State(
             f"the driver asks for a recovery of the GPU (action {action:.0f})",
-            2 if may_be_shared else 1,  # the other nodes are read meanwhile
             stops_work=False,
             response=self.thresholds.response_for_single_layer(response),
             repair=repair,
-            domain=domain_subject(self.cluster, gpu.node) if may_be_shared else None,
         )
+        return self._request(gpu, state, now)
+
+    def _request(self, gpu: Gpu, state: _State, now: float) -> _State | None:
+        """Return a request of the driver as its domain may share it; None: a fault explains it."""
+        if self._fabrics.explains_state(gpu, now):
+            return None
+        if not self.cluster.nvlink.of(gpu.node):
+            return state
+        # The other nodes are read before the second reading.
+        return state._replace(readings=2, domain=domain_subject(self.cluster, gpu.node))
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         """Handle a stalled job: a GPU of it that cannot work is the reason."""

@@ -288,11 +288,19 @@ class GpuXidRule(Rule):
                 case.evidence.append(piece)
                 self._report(case, now)
                 return
+        wants_reset = payload.event == "gpu_reset_required"
+        if wants_reset and self.fabrics.takes_reset_line(
+            gpu or self.gpus.unnamed(node),
+            piece,
+            written_t=observed_t(signal, payload, now),
+            read_later=partial(self._failed_start, signal, payload),
+        ):
+            return
         # Any program can print such a line, so it proves nothing by itself.
         unproven = signal.source in PRINTED and self.thresholds.needs_second_layer
         reason, repair = _FAILED_STARTS.get(str(payload.event), _FAILED_STARTS["gpu_init_failed"])
         is_of_container = payload.event == "gpus_detached"
-        unproven = unproven or is_of_container
+        unproven = unproven or is_of_container or (wants_reset and self.fabrics.may_be_echo(node))
         self.suspicions.suspect(
             "gpu.fallen_off_bus" if payload.event == "gpu_lost" else "gpu.missing",
             piece.subject,
@@ -329,6 +337,9 @@ class GpuXidRule(Rule):
         )
 
     def _drop_links(self, node: str, since: float, now: float, reason: str) -> None:
+        known = self.suspicions.find("gpu.missing", Subject(node=node))
+        if known and known.reason_code == "gpu_reset_required" and known.since >= since:
+            self.suspicions.retract_subject("gpu.missing", Subject(node=node), now, reason)
         cases = self.cases.get(node, [])
         for case in [case for case in cases if case.cause() and case.fault() == "gpu.nvlink"]:
             if case.last >= since:

@@ -98,7 +98,7 @@ class _Burst:
     echoes: set[str] = field(default_factory=set)
     causes: set[str] = field(default_factory=set)
     failed: set[str] = field(default_factory=set)
-    verdicts: dict[Gpu, Callable[[float], None]] = field(default_factory=dict)
+    verdicts: dict[tuple[Gpu, str], Callable[[float], None]] = field(default_factory=dict)
     unproven: set[str] = field(default_factory=set)
     showing: set[Gpu] = field(default_factory=set)
     shown_t: float = -inf
@@ -167,16 +167,45 @@ class NvlinkErrors(Rule):
         if is_poison or follows in NVLINK5_XIDS or (is_fabric and reading.response == "restart"):
             self._note_echo(gpu, piece)
             return True
+        return is_verdict and self._takes_verdict(gpu, piece, read_later, is_lossy=is_lossy)
+
+    def takes_reset_line(
+        self, gpu: Gpu, piece: Evidence, *, written_t: float, read_later: Callable[[float], None]
+    ) -> bool:
+        """Return whether a call that was refused until a reset is no evidence against its node.
+
+        The driver logs that for as long as the state lasts. Arguments: as in `takes`.
+        """
+        is_lossy = abs(written_t - self._lossy_t.get(gpu.node, -inf)) <= ECHO_SECONDS
+        if piece.t - written_t > LASTS_SECONDS:
+            return is_lossy
+        burst = self._bursts.get(self._domain(gpu.node))
+        if burst and gpu.node not in burst.culprits and self.explains_state(gpu, piece.t):
+            return True
+        return self._takes_verdict(gpu, piece, read_later, is_lossy=is_lossy)
+
+    def may_be_echo(self, node: str) -> bool:
+        """Return whether a node is blamed only because no other of its domain has reported yet."""
+        burst = self._bursts.get(self._domain(node))
+        return bool(
+            burst and self.cluster.nvlink.of(node) and node in burst.unproven - burst.failed
+        )
+
+    def _takes_verdict(
+        self, gpu: Gpu, piece: Evidence, read_later: Callable[[float], None], *, is_lossy: bool
+    ) -> bool:
+        node, now = gpu.node, piece.t
+        burst = self._recent(node, now)
         is_peer = (
             node not in burst.culprits and (is_lossy or node in burst.echoes) if burst else is_lossy
         )
-        if not (is_verdict and is_peer):
+        if not is_peer:
             return False
         if len(self.cluster.row) == 1 or (burst and burst.is_settled and self._is_alone(burst)):
             self._note_cause(gpu, piece, is_link=False)
             self._burst(node, now).unproven.add(node)
             return False
-        self._note_echo(gpu, piece).verdicts[gpu] = read_later
+        self._note_echo(gpu, piece).verdicts[gpu, piece.kind] = read_later
         return True
 
     def culprits_of(self, node: str, now: float) -> Collection[str]:
