@@ -20,7 +20,13 @@ from outrider.config.alerts import AlertsConfig
 from outrider.incidents import ResultDetail
 from outrider.incidents.alerts import IncidentAlert
 from outrider.incidents.order_failures import OrderFailure, fails_as
-from outrider.incidents.outage_text import full_text, headline, idle_gpus, restart_advice
+from outrider.incidents.outage_text import (
+    NO_DOMAIN_SPARE,
+    full_text,
+    headline,
+    idle_gpus,
+    restart_advice,
+)
 from outrider.model.node_conditions import batch_host_advice
 from outrider.model.refusals import RefusalKind
 from outrider.signals import Subject
@@ -332,6 +338,8 @@ def _actions(incident: IncidentView) -> str:
         else:
             detail = details.get(line.decision_id, ResultDetail())
             lines.append(f"  {text}: {_outcome(deliveries.get(line.decision_id, []), detail)}")
+        if domain := (line.reason or "").partition(NO_DOMAIN_SPARE)[2]:
+            lines[-1] += f"{NO_DOMAIN_SPARE}{domain}, so its scheduler may spread it over two"
     return "\n".join(["Actions:", *map(_one_line, lines)]) if lines else "Actions: none."
 
 

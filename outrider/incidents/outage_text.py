@@ -11,6 +11,8 @@ from outrider.model.refusals import ActionRefusal, RefusalKind
 
 #: The advice for a job that its scheduler cannot start again.
 SUBMIT_AGAIN: Final = "submit it again"
+#: What a restart's reason and its job's advice end with, before the domain's name.
+NO_DOMAIN_SPARE: Final = "; no spare is in its NVLink domain "
 
 
 def restart_advice(job: str, incident: str, refusal: ActionRefusal | None = None) -> str:

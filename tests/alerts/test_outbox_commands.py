@@ -189,6 +189,14 @@ def test_page_calls_no_restart_of_an_ended_job_done(result, outcome):
     assert f"restart llm-7: {outcome}" in page.body
 
 
+def test_page_says_that_a_restart_has_no_spare_in_its_nvlink_domain() -> None:
+    reason = "Xid 79; no spare is in its NVLink domain rack7"
+    line = {"event": "action", "action": "restart", "target": {"job": "llm-7"}, "reason": reason}
+    incident = read_view(IncidentView, picture(history=[line]))
+    page = incident_page(incident, AlertsConfig(), "site", Redactor())
+    assert "restart llm-7: requested; no spare is in its NVLink domain rack7, so" in page.body
+
+
 def test_page_warns_of_repeat_offenders_and_crash_loops() -> None:
     line = {
         "event": "action",

@@ -166,8 +166,12 @@ def test_a_gpu_that_was_lost_days_ago_restarts_no_job():
     "state", [{"recovery_action": 1}, {"fabric": ["route_unhealthy"]}, {"error": "reset_required"}]
 )
 @pytest.mark.parametrize("failed", [["n3"], []])
-@pytest.mark.parametrize("showing", [RACK, ["n1"], [*RACK, "near"]])
-def test_what_peers_show_after_a_fault_is_part_of_it_while_it_lasts(showing, failed, state):
+@pytest.mark.parametrize(
+    ("showing", "restarted"), [(RACK, ()), (["n1"], WITNESSES), ([*RACK, "near"], WITNESSES)]
+)
+def test_what_peers_show_after_a_fault_is_part_of_it_while_it_lasts(
+    restarted, showing, failed, state
+):
     cluster = make_cluster()
     for node in RACK:
         for line in [LINK_DOWN] if node in failed else [LOST_PACKETS, TEARDOWN]:
@@ -179,7 +183,9 @@ def test_what_peers_show_after_a_fault_is_part_of_it_while_it_lasts(showing, fai
                 cluster.signal("gpu_state", node=node, gpu=0, data=state)
             cluster.run(60)
 
-    show(25)
+    show(12)
+    cluster.restart(*restarted)
+    show(13)
     assert (len(confirmed(cluster)), removed(cluster)) == (1, set(failed))
     (incident,) = cluster.council.open.values()
     assert ("may need a reset too" in incident.explanation) == bool(failed)
@@ -220,6 +226,22 @@ def test_calls_that_peers_refuse_until_their_reset_remove_none_of_them():
             log(cluster, node, REFUSED)
     cluster.run(30)
     assert (len(confirmed(cluster)), removed(cluster)) == (1, {"n3"})
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+@pytest.mark.parametrize("seconds", [240, 1000])
+def test_calls_that_the_broken_gpu_refuses_continue_its_incident(seconds, has_ended):
+    cluster = make_cluster()
+    for node in RACK:
+        for line in [LINK_DOWN] if node == "n3" else [LOST_PACKETS, TEARDOWN]:
+            log(cluster, node, line)
+    if has_ended:
+        end_ranks(cluster)
+    cluster.run(seconds)
+    before = confirmed(cluster), ordered(cluster, "drain", "quarantine")
+    log(cluster, "n3", REFUSED)
+    cluster.run(30)
+    assert (confirmed(cluster), ordered(cluster, "drain", "quarantine")) == before
 
 
 def test_a_domain_in_which_nvml_wants_a_reset_everywhere_is_one_incident():

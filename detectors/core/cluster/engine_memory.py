@@ -2,8 +2,8 @@
 
 A node that died or a job that stopped around the restart sends no more signals, so without this
 state it would go unnoticed. No signal repeats a job's earlier loss level, step time or pauses, nor
-the parts that a node had. A restart may be decided before a node repeats its NVLink domain. Nothing
-else is kept, because evidence is reported again.
+the parts that a node had. A restart may be decided before a node repeats its NVLink domain, and the
+states that a failed link leaves outlast its lines. Other evidence is reported again.
 """
 
 import msgspec
@@ -112,6 +112,14 @@ class KnownParts(msgspec.Struct, kw_only=True, omit_defaults=True):
     accepted: set[str] = set()
 
 
+class KnownNvlinkFault(msgspec.Struct):
+    """The nodes in a fault that GPUs still show: its echoes, causes and failed links."""
+
+    echoes: list[str]
+    causes: list[str]
+    failed: list[str]
+
+
 class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
     """All that an engine keeps over a restart."""
 
@@ -122,3 +130,4 @@ class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
     pauses: dict[str, KnownPauses] = {}
     inventory: dict[str, dict[str, KnownParts]] = {}
     nvlink_domains: dict[str, str] = {}
+    nvlink_faults: list[KnownNvlinkFault] = []

@@ -22,7 +22,7 @@ log = structlog.get_logger()
 SAVE_SECONDS = 5.0
 #: After a longer pause, seconds, the site may have changed: the witness keeps only what lasts.
 KEPT_SECONDS = 3600.0
-_LASTING = ("pauses", "inventory", "nvlink_domains")
+_LASTING = ("pauses", "inventory", "nvlink_domains", "nvlink_faults")
 
 
 class Remembers(Protocol):

@@ -258,7 +258,7 @@ def origin(line: str) -> LineOrigin:
 
 
 def _is_word(text: str) -> bool:
-    """Return whether a bracketed word is a log level or a role, not a host."""
+    """Return whether a bracketed word is a log level, a role or a constant, not a host."""
     return text.lower() in _NOT_HOSTS or bool(
-        re.fullmatch(r"(?:default|trainer|rank|worker)\d*", text, re.IGNORECASE)
+        re.fullmatch(r"(?i:default|trainer|rank|worker)\d*|[A-Z]+(?:_[A-Z\d]+)+", text)
     )

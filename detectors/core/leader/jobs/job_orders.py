@@ -29,6 +29,7 @@ from outrider.incidents import (
     is_bystander,
     still_faulty,
 )
+from outrider.incidents.outage_text import NO_DOMAIN_SPARE
 from outrider.model.refusals import ActionRefusal, RefusalKind
 
 #: So many snapshots of a job within so many seconds suffice, unless it is about to be restarted.
@@ -151,8 +152,7 @@ class JobOrders:
         return WantedOrder(
             needs.request(incident, state, plan),
             target,
-            incident.explanation
-            + (f"; no spare is in its NVLink domain {wanted.domain}" if wanted.domain else ""),
+            incident.explanation + (NO_DOMAIN_SPARE + wanted.domain if wanted.domain else ""),
             after=tuple(answer.decision_id for answer in awaited if answer.decision_id),
         )
 

@@ -31,7 +31,7 @@ from outrider.incidents import (
     Turn,
 )
 from outrider.incidents.order_failures import JOB_COMPLETED, OrderFailure, fails_as
-from outrider.incidents.outage_text import SUBMIT_AGAIN, restart_advice
+from outrider.incidents.outage_text import NO_DOMAIN_SPARE, SUBMIT_AGAIN, restart_advice
 from outrider.model.refusals import ActionRefusal, RefusalKind
 
 #: Views that arrive within this time of a decision may be older than it.
@@ -645,7 +645,7 @@ def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
     if len(lacking) > 1:
         advice += f"; it lacks {len(lacking)} nodes ({compress(lacking)})"
     if facts.wanted and facts.wanted.domain:
-        advice += f"; no spare is in its NVLink domain {facts.wanted.domain}"
+        advice += NO_DOMAIN_SPARE + facts.wanted.domain
     error = order.error
     if facts.scheduled is not None and facts.scheduled.is_blocked:
         error = facts.scheduled.reason

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from detectors.core.cluster.engine_memory import EngineMemory
 from detectors.core.cluster.gpu_index import Gpu
 from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
@@ -88,14 +87,6 @@ class GpuStatusRule(Rule):
 
     def reads(self) -> Mapping[str, Handler]:
         return {"gpu_state": self._state}
-
-    def remember(self, memory: EngineMemory) -> None:
-        memory.nvlink_domains.update(self.cluster.nvlink.reported())
-
-    def recall(self, memory: EngineMemory, now: float) -> None:
-        for node, name in (memory.nvlink_domains | self.cluster.nvlink.reported()).items():
-            if node in self.cluster.row:
-                self.cluster.nvlink.note(node, name)
 
     def _state(self, signal: Signal, payload: GpuStatePayload, now: float) -> None:
         if payload.clique and signal.node in self.cluster.row:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
+from detectors.core.cluster.engine_memory import EngineMemory, KnownNvlinkFault
 from detectors.core.cluster.gpu_index import Gpu
 from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.state import ClusterState
@@ -220,9 +221,30 @@ class NvlinkErrors(Rule):
             return False
         if now - burst.last_t <= (LASTS_SECONDS if gpu.node in burst.echoes else STOP_SECONDS):
             burst.showing.add(gpu)
+            if not burst.evidence:  # it was recalled, and this shows that it lasts
+                self.wake_at(now)
         if gpu in burst.showing and gpu.node not in burst.culprits:
             burst.shown_t = now
         return gpu in burst.showing
+
+    def remember(self, memory: EngineMemory) -> None:
+        memory.nvlink_domains.update(self.cluster.nvlink.reported())
+        for burst in self._bursts.values():
+            if burst.showing:
+                nodes = (burst.echoes, burst.causes, burst.failed)
+                memory.nvlink_faults.append(KnownNvlinkFault(*map(sorted, nodes)))
+
+    def recall(self, memory: EngineMemory, now: float) -> None:
+        """Let the faults explain the states that remain, but no new lines."""
+        ended_t = now - 2 * ECHO_SECONDS
+        for node, name in (memory.nvlink_domains | self.cluster.nvlink.reported()).items():
+            if node in self.cluster.row:
+                self.cluster.nvlink.note(node, name)
+        for known in memory.nvlink_faults:
+            nodes = set(known.echoes), set(known.causes), set(known.failed)
+            burst = _Burst(ended_t, ended_t, *nodes)
+            self._bursts.setdefault(self._domain(known.echoes[0]), burst)
+            self.wake_at(now)
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         if self._bursts and (state := self.cluster.jobs.get(job)):
@@ -321,7 +343,7 @@ class NvlinkErrors(Rule):
                 del self._bursts[subject]
 
     def _report(self, subject: Subject, burst: _Burst, now: float) -> None:
-        if burst.is_settled and not burst.culprits:
+        if burst.is_settled and not burst.culprits and (burst.evidence or burst.showing):
             self.suspicions.suspect(
                 "gpu.nvlink",
                 subject,
