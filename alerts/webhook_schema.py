@@ -121,12 +121,14 @@ def read_message(body: str | bytes) -> Message:
 
 
 def for_receiver(body: str) -> str:
-    """Return a body whose `launch` is the id that the receiver has given."""
+    """Return a body with the ids of jobs as the receiver has given them."""
     if ".user-" not in body:
         return body
     message = msgspec.json.decode(body)
     if launch := message["data"].get("launch"):
         message["data"]["launch"] = given_id(launch)
+    if keys := message["data"].get("job_keys"):
+        message["data"]["job_keys"] = [given_id(key) if "@" in key else key for key in keys]
     return msgspec.json.encode(message).decode()
 
 

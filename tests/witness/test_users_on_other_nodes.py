@@ -132,4 +132,6 @@ def test_schedulers_and_receivers_get_the_id_that_they_gave() -> None:
     launch = own_id("7.task2", 1000)
     body = for_receiver(json.dumps({"data": {"launch": launch, "user": 1000}}))
     assert json.loads(body)["data"] == {"launch": "7.task2", "user": 1000}
+    drain = for_receiver(json.dumps({"data": {"job_keys": [f"llm@{launch}", "llm@user-5"]}}))
+    assert json.loads(drain)["data"]["job_keys"] == ["llm@7.task2", "llm@user-5"]
     assert job_id_of(launch) == job_id_of(own_id("7", 1000)) == "7"
