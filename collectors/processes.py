@@ -17,7 +17,7 @@ import re
 import select
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain, islice, zip_longest
 from operator import attrgetter
@@ -179,13 +179,6 @@ def belongs_to_node(process: ProcessInfo, node: str, only_socket: str = "") -> b
     if only_socket:
         return socket == only_socket
     return not socket or Path(socket).parent.name == node
-
-
-def select_ranks(
-    processes: Iterable[ProcessInfo], known: Collection[int] = ()
-) -> list[RankProcess]:
-    """Return the ranks among processes. `known`: those so far, by pid."""
-    return within_quota(ProcessTree(processes, known).ranks)
 
 
 def within_quota(ranks: list[RankProcess]) -> list[RankProcess]:

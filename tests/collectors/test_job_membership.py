@@ -13,7 +13,8 @@ import pytest
 from support.launchers import SECONDS
 from support.time_limits import patient
 
-from collectors.processes import Processes, ProcessInfo, identify_rank, pod_uid, select_ranks
+from collectors.processes import Processes, ProcessInfo, identify_rank, pod_uid
+from collectors.runtime.process_tree import ProcessTree
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
 from detectors.witness.intake.job_membership import JobAssembler
 from drills.harness.ports import free_port
@@ -186,7 +187,7 @@ def test_selects_workers_and_not_torchrun_in_a_pod() -> None:
         ProcessInfo(10, 1, 110, "torchrun", POD),
         ProcessInfo(11, 10, 111, "python", {**POD, **workers}),
     ]
-    (found,) = select_ranks(processes)
+    (found,) = ProcessTree(processes).ranks
     assert (found.pid, found.job, found.rank, found.launcher) == (11, "llm", 1, "torchrun")
 
 

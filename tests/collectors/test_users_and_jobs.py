@@ -18,7 +18,8 @@ from collectors.agent.base.slots import ConnectedRank, NodeSlots
 from collectors.agent.base.state import set_aside_foreign
 from collectors.agent.jobs.local_socket import LocalSocketServer
 from collectors.agent.jobs.lost_ranks import LostRankWriter
-from collectors.processes import RANKS_MAX, ProcessInfo, RankProcess, select_ranks, within_quota
+from collectors.processes import RANKS_MAX, ProcessInfo, RankProcess, within_quota
+from collectors.runtime.process_tree import ProcessTree
 from outrider.base.system.clock import ManualClock
 from outrider.config.agent import AgentSection
 from outrider.launcher.agent_link import AgentLink
@@ -35,7 +36,7 @@ def test_plain_jobs_of_two_users_share_a_name(given: dict[str, str], user: int) 
     environment = {"OUTRIDER_JOB": "train", "RANK": "0"}
     first = ProcessInfo(10, 1, 5, "python", environment | given, user=user)
     second = ProcessInfo(20, 1, 9, "python", environment, user=61001)
-    keys = [rank.job_key for rank in select_ranks([first, second])]
+    keys = [rank.job_key for rank in ProcessTree([first, second]).ranks]
     assert keys == [f"train@user-{user}", "train@user-61001"]
 
 
@@ -45,7 +46,7 @@ def test_plain_jobs_of_two_users_share_a_name_and_an_id(given: str, known: set[i
     environment = {"OUTRIDER_JOB": "j", "OUTRIDER_LAUNCH": "7", "RANK": "0"}
     own = ProcessInfo(20, 1, 500, "python", environment, user=1000)
     other = ProcessInfo(10, 1, 5, "python", environment | {"OUTRIDER_LAUNCH": given}, user=1001)
-    keys = [rank.job_key for rank in select_ranks([other, own], known)]
+    keys = [rank.job_key for rank in ProcessTree([other, own], known).ranks]
     assert keys == ["j@7.user-1001", "j@7.user-1000"]
 
 
@@ -57,7 +58,7 @@ def test_another_users_torchrun_workers_replace_only_their_ancestors(
     task = ProcessInfo(10, 1, 5, "python", slurm, user=1000)
     torchrun = slurm | {"RANK": "0", "TORCHELASTIC_RUN_ID": "x"}
     worker = ProcessInfo(20, parent, 9, "python", torchrun, user=1001)
-    assert [process.pid for process in select_ranks([task, worker])] == selected
+    assert [process.pid for process in ProcessTree([task, worker]).ranks] == selected
 
 
 def test_the_lines_of_one_user_do_not_delay_heartbeats(tmp_path: Path) -> None:
