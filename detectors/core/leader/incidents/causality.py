@@ -178,9 +178,8 @@ def _same_gpu_reported_later(cause: Incident, effect: Incident) -> bool | None:
     is_missing = faults == ("gpu.fallen_off_bus", "gpu.missing")
     if effect.reason_code == "gpu_reset_required" and _is_of_gpu(cause):  # logged until the reset
         is_same = _share_a_node(cause, effect) and _is_same_gpu(cause, effect) is not False
-        return (
-            is_same and _is_earlier(cause, effect) and _severity(cause) >= _severity(effect)
-        ) or None
+        follows = is_same and _is_earlier(cause, effect)
+        return True if follows and _severity(cause) >= _severity(effect) else None
     return True if (has_failed or is_missing) and _is_same_gpu(cause, effect) else None
 
 
