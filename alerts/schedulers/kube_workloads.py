@@ -4,8 +4,9 @@ import asyncio
 import math
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final, NamedTuple
 
 import structlog
@@ -131,6 +132,16 @@ class Workloads:
         if self._seen[uid] == "Succeeded":
             return ScheduledJob(state="completed")
         return ScheduledJob(state="cancelled", reason="it has no pods left")
+
+    def with_gpus_on(self, nodes: Collection[str]) -> set[JobObject]:
+        """Return the workloads with a pod that has GPUs on these nodes, or has just failed."""
+        failed = (pod for _, pod in self._failed.values())
+        return {
+            self.tops.get(pod.job.id)
+            or JobObject("v1", "Pod", pod.job.namespace, pod.job.name, pod.job.id)
+            for pod in chain(failed, *self._pods.values())
+            if pod.has_gpus and pod.node in nodes and (pod.job.id in self.tops or not pod.owner)
+        }
 
     def busy_nodes(self) -> set[str]:
         """Return the nodes with a pod that a drain waits for."""

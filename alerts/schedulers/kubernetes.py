@@ -175,10 +175,14 @@ class KubernetesScheduler(KubeNodes):
 
     async def record(self, event: SchedulerEvent) -> None:
         jobs = (self._jobs.known(name_of(key), id_of(key)) for key in event.jobs)
-        own = [job for job in jobs if job and job.namespace in self._target.namespaces]
+        told = {job.uid: job for job in jobs if job}
         for about in map(node_object, event.nodes):
             await write_event(self._api, about, event)
-        for job in own:
+        if event.owner_text and event.reason == "Drain":  # no incident names a pod without ranks
+            with suppress(SchedulerError):
+                await self._workloads.refresh()
+            told |= {job.uid: job for job in self._workloads.with_gpus_on(event.nodes)}
+        for job in (job for job in told.values() if job.namespace in self._target.namespaces):
             await write_event(self._api, job, replace(event, text=event.owner_text or event.text))
 
     def _may_read(self, namespace: str) -> bool:

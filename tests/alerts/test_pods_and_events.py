@@ -10,7 +10,7 @@ from alerts.deliverer import Deliverer
 from alerts.node_work import NodeWork
 from alerts.page_text import incident_pages
 from alerts.redact import Redactor
-from alerts.schedulers.base import SchedulerSender
+from alerts.schedulers.base import SchedulerEvent, SchedulerSender
 from detectors.core.leader.scheduler_view import JobObject
 from detectors.ledger.views import IncidentView
 from outrider.config.alerts import AlertsConfig
@@ -63,3 +63,16 @@ async def test_notices_and_actions_are_events_on_node_and_job(start_kube, leader
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert events() == ["Drain a", "Drain n2", "FaultConfirmed n2", "ReleaseFailed gone"]
+
+
+@pytest.mark.parametrize(("node", "is_told"), [("n2", True), ("n9", False)])
+async def test_a_drain_is_told_to_the_owners_of_pods_without_ranks(start_kube, node, is_told):
+    kube, _, scheduler = await start_kube("Job", events=True)
+    kube.become_deployment("1")
+    words = {"text": "for operators", "owner_text": "not your fault"}
+    await scheduler.record(
+        SchedulerEvent(id="a", reason="Drain", is_warning=False, nodes=[node], jobs=[], **words)
+    )
+    bodies = (body for _, path, body in kube.requests if path.endswith("/events") and body)
+    told = {body["involvedObject"]["name"]: body["message"] for body in bodies}
+    assert told == {node: "for operators"} | ({"web": "not your fault"} if is_told else {})
