@@ -77,3 +77,8 @@ def test_removes_colours_and_overwritten_text() -> None:
     assert visible_text("[1;35mKeyError[0m: [35m'a'[0m") == "KeyError: 'a'"
     assert visible_text("[0m 12s] loss 2.0") == "[0m 12s] loss 2.0"
     assert visible_text("10%\r20%\r30%") == "30%"
+
+
+@pytest.mark.parametrize(("tag", "node"), [("GPU01", "GPU01"), ("CUDA_ERROR_INVALID_VALUE", None)])
+def test_a_constant_in_brackets_is_no_host(tag, node):
+    assert origin(f"[{tag}] invalid argument").node == node
