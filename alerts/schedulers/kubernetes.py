@@ -182,8 +182,10 @@ class KubernetesScheduler(KubeNodes):
             with suppress(SchedulerError):
                 await self._workloads.refresh()
             told |= {job.uid: job for job in self._workloads.with_gpus_on(event.nodes)}
-        for job in (job for job in told.values() if job.namespace in self._target.namespaces):
-            await write_event(self._api, job, replace(event, text=event.owner_text or event.text))
+        for_owners = replace(event, text=event.owner_text or event.text)
+        for job in told.values():
+            if job.namespace in self._target.namespaces:
+                await write_event(self._api, job, for_owners)
 
     def _may_read(self, namespace: str) -> bool:
         is_name = LABEL_VALUE.fullmatch(namespace) is not None  # a job reports it itself

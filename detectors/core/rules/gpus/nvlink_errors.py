@@ -149,7 +149,7 @@ class NvlinkErrors(Rule):
             read_later: has the line judged for its node after all.
         """
         node, now, code = gpu.node, piece.t, reading.code.code
-        is_lossy = abs(written_t - self._lossy_t.get(node, -inf)) <= ECHO_SECONDS
+        is_lossy = self._is_lossy(node, written_t)
         is_link = is_own_error(reading, link) or (follows == LINK_DOWN and not is_lossy)
         is_lost = reading.fault == "gpu.fallen_off_bus"
         is_fabric = code in NVLINK5_XIDS or follows in NVLINK5_XIDS
@@ -177,7 +177,7 @@ class NvlinkErrors(Rule):
 
         The driver logs that for as long as the state lasts. Arguments: as in `takes`.
         """
-        is_lossy = abs(written_t - self._lossy_t.get(gpu.node, -inf)) <= ECHO_SECONDS
+        is_lossy = self._is_lossy(gpu.node, written_t)
         if piece.t - written_t > LASTS_SECONDS:
             return is_lossy
         burst = self._bursts.get(self._domain(gpu.node))
@@ -249,6 +249,9 @@ class NvlinkErrors(Rule):
     def job_stalled(self, job: str, now: float, text: str) -> None:
         if self._bursts and (state := self.cluster.jobs.get(job)):
             self.note_stop(state, confirmation(now, "step", Subject(job=job), text))
+
+    def _is_lossy(self, node: str, written_t: float) -> bool:
+        return abs(written_t - self._lossy_t.get(node, -inf)) <= ECHO_SECONDS
 
     def _domain(self, node: str) -> Subject:
         jobs = (Subject(job=state.key) for state in self.cluster.latest_on(node))
