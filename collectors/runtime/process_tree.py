@@ -223,7 +223,8 @@ class ProcessTree:
     def is_in_script(self, pid: int) -> bool:
         """Return whether a shell or another program of the job waits for a rank or its torchrun.
 
-        Such a parent shares its child's process group, which a scheduler's daemon does not.
+        Such a parent shares its child's process group, which a scheduler's daemon does not. A shell
+        may give its child another, as with `set -m`.
         """
         if pid not in self._processes:
             return False
@@ -233,6 +234,7 @@ class ProcessTree:
         if torchrun and self._has(pid, "TORCHELASTIC_RUN_ID"):
             groups.add(torchrun.group)
             above.remove(torchrun)
+        groups.update(parent.group for parent in above[:1] if parent.is_wrapper)
         return any(p.group and p.group in groups and p.command not in _STARTERS for p in above)
 
     def _ancestors(self, pid: int) -> Iterator[ProcessInfo]:

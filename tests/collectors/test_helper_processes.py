@@ -280,8 +280,19 @@ TORCHRUN = f"{sys.executable} -S parent.py torchrun"
         (f"{TORCHRUN} {TRAINER}; cp a b", True),
         (f"exec {TORCHRUN} bash -c '{TRAINER}; cp a b'", True),
         (f"exec {sys.executable} -S parent.py pipeline {TORCHRUN} {TRAINER}", True),
+        (f"set -m; {TORCHRUN} {TRAINER}; cp a b", True),
+        (f"setsid -w {TORCHRUN} {TRAINER}; cp a b", True),
     ],
-    ids=["rank", "shell", "torchrun", "shell above it", "shell below it", "program above it"],
+    ids=[
+        "rank",
+        "shell",
+        "torchrun",
+        "shell above it",
+        "shell below it",
+        "program above it",
+        "job control",
+        "own session",
+    ],
 )
 def test_a_job_is_reported_with_the_script_that_waits_for_it(node, command, in_script):
     (node.folder / "parent.py").write_text(PARENT)
