@@ -273,6 +273,7 @@ class Ports(Collector):
                 self._socket = open_link_socket()
         if self._discover():
             return None
+        self._folders.close()
         return NotSupported(f"no RDMA device in {self._rdma}, no network card in {self._net}")
 
     def fileno(self) -> int | None:

@@ -137,6 +137,9 @@ class Sources:
             self._monkeypatch.setattr(ras, name, WAIT_SECONDS if mood == "silent" else SECONDS)
 
     def save(self) -> None:
+        # Counters are kept open only in folders that have not just changed.
+        for folder in self.node.sysfs.rglob("*/"):
+            os.utime(folder, (0, 0))
         for root in (self.node.sysfs, self.proc, self.logs, self.flight, self.board):
             shutil.copytree(root, self.saved / root.name)
 
