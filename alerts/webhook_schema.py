@@ -9,6 +9,7 @@ import msgspec
 
 from outrider.base.json_types import JsonObject
 from outrider.incidents import Replace, Resume
+from outrider.model.job_keys import given_id
 from outrider.protocol.wire import Placement
 from outrider.signals import Subject
 
@@ -117,6 +118,18 @@ def read_message(body: str | bytes) -> Message:
         msgspec.MsgspecError: it is not a valid message.
     """
     return _decoder.decode(body)
+
+
+def for_receiver(body: str) -> str:
+    """Return a body with the ids of jobs as the receiver has given them."""
+    if ".user-" not in body:
+        return body
+    message = msgspec.json.decode(body)
+    if launch := message["data"].get("launch"):
+        message["data"]["launch"] = given_id(launch)
+    if keys := message["data"].get("job_keys"):
+        message["data"]["job_keys"] = [given_id(key) if "@" in key else key for key in keys]
+    return msgspec.json.encode(message).decode()
 
 
 def schema() -> JsonObject:

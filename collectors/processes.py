@@ -17,7 +17,7 @@ import re
 import select
 import time
 from collections import Counter
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain, islice, zip_longest
 from operator import attrgetter
@@ -34,7 +34,7 @@ from collectors.runtime.process_tree import (
     parse_stat,
     with_pod_job,
 )
-from collectors.runtime.slurm_jobs import is_member, slurm_job_of
+from collectors.runtime.slurm_jobs import slurm_job_of
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
@@ -59,7 +59,7 @@ from outrider.base.rank_environment import (
 )
 from outrider.base.redaction import secret_values
 from outrider.base.system.linux import pidfd_open
-from outrider.model.job_keys import job_key
+from outrider.model.job_keys import job_key, own_id
 from outrider.signals import Signal
 
 _OUTRIDER_RUN = re.compile(r"(?:^|[/\0])outrider(?:\.cli\.shell)?\0run\0")
@@ -181,39 +181,12 @@ def belongs_to_node(process: ProcessInfo, node: str, only_socket: str = "") -> b
     return not socket or Path(socket).parent.name == node
 
 
-def select_ranks(
-    processes: Iterable[ProcessInfo], known: Collection[int] = ()
-) -> list[RankProcess]:
-    """Return the ranks among processes. `known`: those so far, by pid."""
-    return of_first_user(ProcessTree(processes, known).ranks, known)
-
-
-def of_first_user(
-    ranks: list[RankProcess],
-    known: Container[int] = (),
-    users: Mapping[str, list[int]] | None = None,
-    members: Container[int] = (),
-) -> list[RankProcess]:
-    """Return the ranks in order, without those that another user started under a job's key.
-
-    Every user can start a process with the environment of a rank, and end it. An old process can
-    get that environment by `exec`, so the `members` of the Slurm job that the key names come first,
-    then the `users` that the agent has for it, and then the `known` ranks. Of more than
-    `RANKS_MAX`, each user gets an equal share.
-    """
-
-    def precedence(rank: RankProcess) -> tuple[bool, bool, bool, int]:
-        is_owner = rank.user in (users or {}).get(rank.job_key, ())
-        return rank.root not in members, not is_owner, rank.root not in known, rank.start_ticks
-
-    owners: dict[str, int] = {}
-    for rank in sorted(ranks, key=precedence):
-        owners.setdefault(rank.job_key, rank.user)
+def within_quota(ranks: list[RankProcess]) -> list[RankProcess]:
+    """Return the ranks in order. Of more than `RANKS_MAX`, each user gets an equal share."""
     order = attrgetter("job", "rank", "pid")
     by_user: dict[int, list[RankProcess]] = {}
     for rank in sorted(ranks, key=order):
-        if rank.user == owners.get(rank.job_key):
-            by_user.setdefault(rank.user, []).append(rank)
+        by_user.setdefault(rank.user, []).append(rank)
     in_turns = filter(None, chain.from_iterable(zip_longest(*by_user.values())))
     return sorted(islice(in_turns, RANKS_MAX), key=order)
 
@@ -390,15 +363,8 @@ class Processes(Collector):
         for root, rank in self._ranks.items():
             key = (rank.pid, rank.start_ticks)
             secrets = self._secrets[key] = known[key] if key in known else self._read_secrets(rank)
-            launcher = self._tree.launcher_of(root)
-            slurm_job = self._slurm_job(root)
-            if launcher is not None and launcher.user != rank.user:  # the owner has started it
-                yield FoundRank(rank.job_key, launcher.user, root, slurm_job=slurm_job)
-            program = 0 if root in self._sdk_pids else rank.pid
-            yield FoundRank(rank.job_key, rank.user, root, rank.rank, program, secrets, slurm_job)
-
-    def _slurm_job(self, pid: int) -> str:
-        return self._known[pid].slurm_job if pid in self._known else ""
+            job = job_key(rank.job, own_id(rank.launch, rank.job_user))
+            yield FoundRank(job, rank.rank, 0 if root in self._sdk_pids else rank.pid, secrets)
 
     def _read_secrets(self, rank: RankProcess) -> tuple[str, ...]:
         self.track_call("environment of a process", process=rank.pid)
@@ -489,17 +455,14 @@ class Processes(Collector):
             processes, before, {rank.pid for rank in self._update.ranks}
         )
         self._exclude(tree.excluded)
-        members = {
-            rank.root for rank in tree.ranks if is_member(rank.launch, self._slurm_job(rank.root))
-        }
-        ranks = of_first_user(tree.ranks, before, self._update.users, members)
-        selected = {rank.root: rank for rank in ranks}
+        selected = {rank.root: rank for rank in within_quota(tree.ranks)}
         for root in before.keys() - selected.keys():
             # Such as torchrun's own process, now that it has workers. An exit is reported later.
             if not (self._is_ending(root) or tree.is_between_programs(before[root])):
                 self._unwatch(root)
-        for rank in selected.values():
-            self._watch(rank)
+        for root, rank in selected.items():
+            launcher = tree.launcher_of(root)
+            self._watch(replace(rank, launcher_user=launcher.user if launcher else None))
         self._note_sdk_ranks()
         return any(before.get(root) != rank for root, rank in self._ranks.items())
 
@@ -551,10 +514,9 @@ class Processes(Collector):
         # So the environment is read again, a few times.
         if before and before.reads >= ENVIRONMENT_READS_MAX:
             return replace(before, parent=parent, group=group, cpu_ticks=cpu_ticks)
-        slurm_job = slurm_job_of(pid, self._proc)
         environment = self._read_environment(pid)
-        if slurm_job and environment and not launch_of(environment):
-            environment["OUTRIDER_LAUNCH"] = slurm_job
+        if environment and not launch_of(environment) and (job := slurm_job_of(pid, self._proc)):
+            environment["OUTRIDER_LAUNCH"] = job
         if before and not environment:
             environment = before.environment  # it is ending, or has overwritten its title
         is_launcher = bool(_OUTRIDER_RUN.search(read_text(f"{self._proc}/{pid}/cmdline") or ""))
@@ -572,7 +534,6 @@ class Processes(Collector):
             is_launcher=is_launcher,
             is_excluded=bool(before and before.is_excluded and before.environment == environment),
             pod="" if is_launcher else self._deciding_pod(pid, environment),
-            slurm_job=slurm_job or (before.slurm_job if before else ""),
         )
 
     def _deciding_pod(self, pid: int, environment: Mapping[str, str]) -> str:
@@ -621,7 +582,7 @@ class Processes(Collector):
         sdk_pids = {rank.pid for rank in self._update.ranks}
         jobs: dict[str, list[RankProcess]] = {}
         for rank in self._ranks.values():
-            uses_sdk = rank.job_key in sdk_jobs or rank.pid in sdk_pids
+            uses_sdk = rank.job_key in sdk_jobs or self._tree.is_related(rank.pid, sdk_pids)
             if not uses_sdk and rank.pid in self._known and self._known[rank.pid].environment:
                 jobs.setdefault(rank.job_key, []).append(rank)
         self._changes.retain(set(jobs))
@@ -634,7 +595,7 @@ class Processes(Collector):
                 "attempt": attempt,
                 "synchronous": False,
                 "told_by": ranks[0].launcher,
-                "user": ranks[0].user,
+                "user": ranks[0].job_user,
                 "launch": ranks[0].launch,
             }
             if ranks[0].base is not None:
@@ -733,7 +694,7 @@ class Processes(Collector):
         data: dict[str, object] = {
             "seen_by": "kernel",
             "told_by": rank.launcher,
-            "user": rank.user,
+            "user": rank.job_user,
             "launch": rank.launch,
         }
         if rank.base is None:
@@ -757,11 +718,13 @@ class Processes(Collector):
         """Report ranks that are stopped, blocked in the kernel or zombies, and recoveries."""
         signals = []
         subjects = {
-            rank.pid: (rank.job, rank.rank, {"user": rank.user})
+            rank.pid: (rank.job, rank.rank, {"launch": own_id(rank.launch, rank.job_user)})
             for root, rank in self._ranks.items()
             if root not in self._sdk_pids
         }
-        subjects |= {rank.pid: (rank.job, rank.rank, {}) for rank in self._update.ranks}
+        subjects |= {
+            rank.pid: (rank.job, rank.rank, {"launch": rank.launch}) for rank in self._update.ranks
+        }
         self._states = {pid: state for pid, state in self._states.items() if pid in subjects}
         self._reported = {pid: report for pid, report in self._reported.items() if pid in subjects}
         for pid, (job, rank, owner) in subjects.items():

@@ -100,11 +100,6 @@ class _Request:
         self._channel.close()
 
 
-def request_status(address: str, seconds: float = ANSWER_SECONDS) -> str:
-    """Return the verbose status of RAS at `host:port`, as JSON if it can. Raises CollectorError."""
-    return _Request(address, seconds, as_json=True).answer(seconds) or ""
-
-
 @dataclass(slots=True)
 class _Inquiry:
     """The two requests about one job; `rank` is its rank 0."""
@@ -127,25 +122,23 @@ class Ras(Collector):
     def __init__(self, context: CollectorContext, track_call: CallTracker) -> None:
         super().__init__(context, track_call)
         self._ranks: list[LocalRank] = []
-        #: By job; the first one is under way.
-        self._inquiries: dict[str, _Inquiry] = {}
+        #: By the job's rank 0; the first one is under way.
+        self._inquiries: dict[LocalRank, _Inquiry] = {}
 
     def on_update(self, update: RankUpdate) -> None:
         self._ranks = update.ranks
-        for job in [
-            job for job, inquiry in self._inquiries.items() if inquiry.rank not in update.ranks
-        ]:
-            self._end(job)
+        for rank in self._inquiries.keys() - update.ranks:
+            self._end(rank)
         for rank in update.ranks:
             if rank.job == update.suspected_job and rank.rank == 0:
-                self._inquiries.setdefault(rank.job, _Inquiry(rank))
+                self._inquiries.setdefault(rank, _Inquiry(rank))
 
     def close(self) -> None:
-        for job in list(self._inquiries):
-            self._end(job)
+        for rank in list(self._inquiries):
+            self._end(rank)
 
-    def _end(self, job: str) -> None:
-        if (request := self._inquiries.pop(job).request) is not None:
+    def _end(self, rank: LocalRank) -> None:
+        if (request := self._inquiries.pop(rank).request) is not None:
             request.close()
 
     def read(self, now: float) -> Outcome:
@@ -156,14 +149,14 @@ class Ras(Collector):
         try:
             return self._continue(inquiry, now)
         except CollectorError:
-            self._end(inquiry.rank.job)
+            self._end(inquiry.rank)
             raise
 
     def _continue(self, inquiry: _Inquiry, now: float) -> Outcome:
         rank = inquiry.rank
         if inquiry.request is None:
             if not (address := self._own_address(rank) or self.context.section.ras_address):
-                self._end(rank.job)
+                self._end(rank)
                 return NoData(f"{rank.job} has no RAS in the agent's network namespace")
             inquiry.request = _Request(
                 address, ANSWER_SECONDS, as_json=rank.world <= JSON_RANKS_MAX
@@ -175,13 +168,13 @@ class Ras(Collector):
         if not (polls := parse_ras(answer)):
             raise CollectorError("NCCL RAS gave no valid answer")
         poll = polls[-1]
-        if poll.pids and poll.pids.isdisjoint(self._own_pids(rank.job)):
+        if poll.pids and poll.pids.isdisjoint(self._own_pids(rank)):
             raise CollectorError(f"NCCL RAS answers for another job than {rank.job}")
         if inquiry.first is None:
             inquiry.first = poll
             inquiry.request_at = now + BETWEEN_SECONDS
             return Readings(signals=self._lost_rank_signals(poll, inquiry, now))
-        self._end(rank.job)
+        self._end(rank)
         return Readings(signals=self._lagging_rank_signals(inquiry.first, poll, inquiry, now))
 
     def _own_address(self, rank: LocalRank) -> str:
@@ -199,9 +192,9 @@ class Ras(Collector):
                 return f"127.0.0.1:{port}"
         return ""
 
-    def _own_pids(self, job: str) -> set[int]:
+    def _own_pids(self, of: LocalRank) -> set[int]:
         """Return the pids of a job's local ranks, also those that they have in a container."""
-        pids = {rank.pid for rank in self._ranks if rank.job == job}
+        pids = {rank.pid for rank in self._ranks if (rank.job, rank.launch) == (of.job, of.launch)}
         for pid in list(pids):
             status = read_text(f"{self.context.section.proc_root}/{pid}/status") or ""
             names = status.partition("\nNSpid:")[2].partition("\n")[0].split()

@@ -15,7 +15,7 @@ from outrider.base.rank_environment import OWNER_CHARS_MAX
 from outrider.base.system.nesting import (
     check_depth,
 )
-from outrider.model.job_keys import job_key
+from outrider.model.job_keys import job_key, own_id
 from outrider.model.restart_phases import RestartPhases
 
 Layer = Literal["hardware", "communication", "application", "operator"]
@@ -955,7 +955,6 @@ class JobPayload(Payload):
         fast_start: the attempt uses standbys or received caches on the reporting node.
         lacks_agent: its ranks' variables name a folder for the SDK, but no agent.
         in_script: a process of the job waits for its ranks, and may have work left after them.
-        is_guest: on the reporting node it runs in another Slurm job than its id names.
     """
 
     slots: tuple[tuple[str, int], ...] | None = None
@@ -975,7 +974,6 @@ class JobPayload(Payload):
     fast_start: bool = False
     lacks_agent: bool = False
     in_script: bool = False
-    is_guest: bool = False
 
 
 class RankErrorPayload(Payload):
@@ -1168,3 +1166,11 @@ def _is_number(value: Any) -> bool:
 def reported_key(signal: Signal) -> str:
     """Return the key of the job whose name and id a signal has; empty: it names no job."""
     return job_key(signal.job, signal.data.get("launch")) if signal.job else ""
+
+
+def own_key(signal: Signal) -> str:
+    """Return the key of a signal's job with its user, as far as the signal names them."""
+    launch, user = signal.data.get("launch"), signal.data.get("user")
+    if signal.job and launch and isinstance(user, int):
+        return job_key(signal.job, own_id(str(launch), user))
+    return reported_key(signal)

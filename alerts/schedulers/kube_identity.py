@@ -14,7 +14,7 @@ from alerts.schedulers.base import TimedOrder
 from alerts.schedulers.kube_objects import FENCE, Owner
 from alerts.webhook_schema import Data
 from outrider.base.json_types import JsonObject
-from outrider.model.job_keys import job_id_of
+from outrider.model.job_keys import given_id, job_id_of
 
 #: Label of a JobSet's pods with its uid.
 _JOBSET_UID: Final = "jobset.sigs.k8s.io/jobset-uid"
@@ -24,12 +24,24 @@ _VARIABLE: Final = "OUTRIDER_LAUNCH"
 
 def is_uid(launch: str | None) -> bool:
     """Return whether a submission is named as Kubernetes names its objects."""
-    return bool(launch and _UID.fullmatch(launch))
+    return bool(launch and _UID.fullmatch(given_id(launch)))
 
 
 def has_launch(pod: JsonObject, launch: str | None) -> bool:
     """Return whether a pod names a submission: in a label, an owner reference or a variable."""
-    return bool(launch) and json.dumps(launch) in json.dumps([pod["metadata"], pod["spec"]])
+    given = given_id(launch or "")
+    return bool(given) and json.dumps(given) in json.dumps([pod["metadata"], pod["spec"]])
+
+
+def may_be_of_user(pods: Sequence[JsonObject], user: int | None) -> bool:
+    """Return False if all containers declare another `runAsUser`, and none of them root."""
+    declared = {
+        ((spec.get("securityContext") or {}) | (part.get("securityContext") or {})).get("runAsUser")
+        for spec in (pod["spec"] for pod in pods)
+        if spec.get("hostUsers", True)  # else the kernel has another id than the declared one
+        for part in spec.get("containers") or [{}]
+    }
+    return not user or not declared or not declared.isdisjoint((None, 0, user))
 
 
 def are_of_another_launch(pods: Sequence[JsonObject], launch: str | None) -> bool:
@@ -40,7 +52,7 @@ def are_of_another_launch(pods: Sequence[JsonObject], launch: str | None) -> boo
         return False
     is_jobset = all(_JOBSET_UID in (pod["metadata"].get("labels") or {}) for pod in pods)
     # Without the variable, `outrider run` names the submission after the time of its start.
-    return is_uid(launch) or (is_jobset and not launch.isdecimal())
+    return is_uid(launch) or (is_jobset and not given_id(launch).isdecimal())
 
 
 def _hides_launch(pod: JsonObject) -> bool:
@@ -60,7 +72,7 @@ def is_later_job(owners: Sequence[Owner], order: Data, *, is_identified: bool) -
     Args:
         is_identified: they were found through the submission's pods, now or before.
     """
-    if any(owner.uid == order.launch for owner in owners):
+    if any(owner.uid == given_id(order.launch or "") for owner in owners):
         return False
     top = owners[-1]
     if not is_identified and is_uid(order.launch) and FENCE not in top.annotations:

@@ -21,6 +21,7 @@ from alerts.schedulers.kube_pods import JobPods
 from alerts.schedulers.kube_states import SUSPENDED
 from detectors.core.leader.scheduler_view import JobObject
 from outrider.base.json_types import JsonObject
+from outrider.model.job_keys import given_id
 
 #: Submissions whose objects are remembered. The leader's state has those of all its jobs.
 KNOWN_MAX: Final = 32768
@@ -62,13 +63,16 @@ class JobFinder:
         await self.find([namespace], job, launch)
         is_left_to_name = jobset and is_uid(launch) and self.known(job, launch) is None
         if is_left_to_name and (served := await self._owners.preferred(JOBSET[0])):
-            self.remember(job, launch, JobObject(served, JOBSET[1], namespace, jobset, launch))
+            found = JobObject(served, JOBSET[1], namespace, jobset, given_id(launch))
+            self.remember(job, launch, found)
         return self.known(job, launch)
 
     async def find(
         self, namespaces: Sequence[str], job: str, launch: str
     ) -> tuple[Owner, list[JsonObject]] | None:
         """Return the topmost owner of a submission and its pods; None: none was found."""
+        if is_uid(launch) and (known := self.known(job, launch)):
+            namespaces = [known.namespace]  # pods elsewhere can only have copied the uid
         for namespace in namespaces:
             pods = await self._pods.list_all(namespace, job)
             if is_uid(launch):
@@ -86,9 +90,9 @@ class JobFinder:
     ) -> None:
         """Remember the object that one of these references names by a submission's uid."""
         for found in references:
-            if found.get("uid") == launch:
+            if found.get("uid") == given_id(launch):
                 place = (found["apiVersion"], found["kind"], namespace, found["name"])
-                self.remember(job, launch, JobObject(*place, launch))
+                self.remember(job, launch, JobObject(*place, found["uid"]))
 
     async def without_pods(self, namespaces: Sequence[str], job: str, launch: str) -> list[Owner]:
         """Return the known owner of a submission, or else those that are named like its job."""
@@ -117,7 +121,9 @@ class JobFinder:
             with contextlib.suppress(Missing):
                 item = await self._api.get(f"{folder}/{job}")
                 owner = Owner.in_folder(folder, group_kind[1], item)
-                if owner.uid == launch or (not is_uid(launch) and self._labels(owner, job)):
+                if owner.uid == given_id(launch) or (
+                    not is_uid(launch) and self._labels(owner, job)
+                ):
                     return [owner, *await self._owners.chain(owner.body)][-1]
         return None
 
@@ -126,7 +132,7 @@ class JobFinder:
     ) -> list[Owner]:
         """Note the object that events name by a submission's uid; return it if it still exists."""
         for namespace in namespaces:
-            events = await self._pods.events(namespace, f"involvedObject.uid={launch}")
+            events = await self._pods.events(namespace, f"involvedObject.uid={given_id(launch)}")
             self._note(job, launch, namespace, (event["involvedObject"] for event in events))
             if (known := self.known(job, launch)) is not None:
                 return list(filter(None, [await self._owners.read(known)]))

@@ -44,6 +44,7 @@ from alerts.schedulers.kube_identity import (
     is_later_job,
     is_newer,
     is_uid,
+    may_be_of_user,
 )
 from alerts.schedulers.kube_jobs import JobFinder
 from alerts.schedulers.kube_nodes import KubeNodes, is_workload
@@ -82,7 +83,7 @@ from outrider.base.json_types import JsonObject
 from outrider.catalogue import FAULTS
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
-from outrider.model.job_keys import id_of, name_of
+from outrider.model.job_keys import given_id, id_of, name_of
 
 #: Creation time of the newest pod of the attempt that is being ended.
 UP_TO: Final = "outrider.dev/ended-up-to"
@@ -149,7 +150,7 @@ class KubernetesScheduler(KubeNodes):
         if job is None or job.state != "unknown":
             return job
         await self._workloads.refresh()
-        by_pods = self._workloads.state_of(launch)
+        by_pods = self._workloads.state_of(given_id(launch))
         # With a reason, its owner was read: that has not ended, and may make new pods.
         return job if by_pods is None or (job.reason and by_pods.state == "cancelled") else by_pods
 
@@ -157,7 +158,7 @@ class KubernetesScheduler(KubeNodes):
         self, known: Collection[str], fleet: Collection[str]
     ) -> dict[str, ListedJob]:
         await self._workloads.refresh()
-        return by_known_keys(self._workloads.listed(), {key: id_of(key) for key in known})
+        return by_known_keys(self._workloads.listed(), {key: given_id(id_of(key)) for key in known})
 
     async def empty(self, nodes: Collection[NodeState]) -> set[str]:
         await self._workloads.refresh(at_once=True)
@@ -233,7 +234,7 @@ class KubernetesScheduler(KubeNodes):
             if error.code != "not_supported":
                 raise
         await self._workloads.refresh()
-        return self._workloads.tops.get(launch)
+        return self._workloads.tops.get(given_id(launch))
 
     def remember(self, name: str, launch: str, found: JobObject) -> None:
         if self._may_read(found.namespace) and not self._jobs.known(name, launch):
@@ -317,7 +318,11 @@ class KubernetesScheduler(KubeNodes):
             )
             raise SchedulerError(reason, "no_such_job", again=False)
         labelled = await self._pods(job, order.launch, self._namespaces_of(order))
-        pods = await self._choose_pods(labelled, order)
+        own = {name: pods for name, pods in labelled.items() if may_be_of_user(pods, order.user)}
+        pods = await self._choose_pods(own or labelled, order)
+        if not may_be_of_user(pods, order.user):
+            reason = f"{job} runs as user {order.user}, but the pods with its label do not"
+            raise SchedulerError(reason, "foreign_job", again=False)
         seen = pods or [pod for found in labelled.values() for pod in found if is_live(pod)]
         submitted_again = Done(status="job_over", note=f"{job} was submitted again since")
         if are_of_another_launch(seen, order.launch):

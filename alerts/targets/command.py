@@ -4,7 +4,7 @@ from typing import Final
 
 from alerts.redact import Redactor
 from alerts.sender import Attempt, SenderContext
-from alerts.webhook_schema import read_message
+from alerts.webhook_schema import for_receiver, read_message
 from detectors.ledger.protocol import OutboxRow
 from outrider.base.system.site_commands import fill, run_command, unsafe_value
 from outrider.config.targets import CommandTarget
@@ -35,7 +35,7 @@ class CommandSender:
     async def send(self, row: OutboxRow, now_wall: float) -> Attempt:
         command = self._target.command
         try:
-            data = read_message(row.body).data
+            data = read_message(body := for_receiver(row.body)).data
         except UNREADABLE as error:
             reason = f"invalid webhook body: {error}"
             return Attempt(outcome="refused", reason=reason, reason_code="strange_order")
@@ -44,7 +44,7 @@ class CommandSender:
         if (unsafe := unsafe_value(command, values)) is not None:
             return Attempt(outcome="refused", reason=unsafe, reason_code="unsafe_name")
         words = fill(command, values | {"id": row.id})
-        body = self._redactor.body(row.body)
+        body = self._redactor.body(body)
         result = await run_command(words, self._target.timeout_seconds, body)
         if result.status == 0:
             reason = result.output or "done"

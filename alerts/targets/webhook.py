@@ -16,6 +16,7 @@ from alerts.sender import (
     read_excerpt,
     unreachable,
 )
+from alerts.webhook_schema import for_receiver
 from detectors.ledger.protocol import OutboxRow
 from detectors.witness.webhook_signatures import read_secrets, signed_headers, verify
 from outrider.base.errors import InputError
@@ -51,7 +52,7 @@ class WebhookSender:
 
     async def send(self, row: OutboxRow, now_wall: float) -> Attempt:
         assert self._session is not None
-        body = self._redactor.body(row.body)
+        body = self._redactor.body(for_receiver(row.body))
         secrets = self._current_secrets()
         return await post(self._session, self._target, secrets, row.id, body, now_wall)
 

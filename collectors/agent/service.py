@@ -19,7 +19,6 @@ from collectors.agent.collector_reports import CollectorReports
 from collectors.agent.copies.partner import PartnerCopies, PartnerSettings
 from collectors.agent.inventory_reports import InventoryReports
 from collectors.agent.jobs.job_metrics import JobMetrics
-from collectors.agent.jobs.job_owners import JobOwners
 from collectors.agent.jobs.job_secrets import JobSecrets
 from collectors.agent.jobs.local_socket import LocalSocketServer
 from collectors.agent.jobs.rank_stacks import StackSampler
@@ -47,11 +46,11 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
 from outrider.config.witness import WitnessSection
 from outrider.metrics import METRICS
-from outrider.model.job_keys import job_key
+from outrider.model.job_keys import given_id, job_key, own_id
 from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import Order
-from outrider.signals import Signal, reported_key
+from outrider.signals import Signal
 lazy from outrider.base.system.tls import ReloadingContext, certificate_metrics, server_context
 
 #: Where the agent listens if `[fleet]` gives no address for the node.
@@ -141,10 +140,9 @@ class Agent:
             make_context(config, node, self.boot, self.folders.collectors),
             self._on_collector_signal,
         )
-        self.supervisor.on_rank = self._on_rank_found
-        self._plain_ranks: list[FoundRank] = []
+        self._found_ranks: list[FoundRank] = []
         self._witnesses_lost = 0
-        self.supervisor.on_plain_ranks = self._on_plain_ranks
+        self.supervisor.on_ranks = self._on_ranks_found
         self.supervisor.on_pods = self._on_pods_found
         self.reports = CollectorReports(
             node, self.supervisor.states, self.spool.add, self.server.users
@@ -216,9 +214,6 @@ class Agent:
             ),
             addresses.get,
         )
-        self.owners = JobOwners(self.boot, clock.monotonic, self.folders.run / "owners.json")
-        #: Job -> its users, as the collectors have them.
-        self._users: dict[str, list[int]] = {}
         self.launcher_keys = LauncherKeys(credential, members, clock.monotonic)
         self._pods = PodJobLookup(self.node, credential.token, members)
         self.ranks = RankManager(
@@ -238,11 +233,8 @@ class Agent:
             partner=self.partner,
             on_change=self._update_collectors,
             reruns=policy.reruns_steps,
-            owners=self.owners,
+            has_process=self._has_process,
             kept_seconds=policy.wait_seconds + policy.init_seconds,
-        )
-        self.jobs.user_of = lambda job: next(
-            (slot.rank.uid for slot in self.ranks.table if slot.rank.job == job), None
         )
         self.server = LocalSocketServer(
             self.loop,
@@ -262,7 +254,6 @@ class Agent:
         self.loop.stop_on_signals()
         lower_oom_score()
         self.ranks.adopt()
-        self._refresh_owners()
         self.launcher_keys.keep_current()
         self.spool.start()
         self.loop.before_waiting = self._send_new
@@ -282,7 +273,6 @@ class Agent:
             self.ranks.table.reclaim,
             self.folders.save,
             lambda: self.inventory.check(self.loop.clock.monotonic()),
-            self._refresh_owners,
             lambda: self._secrets.expire(self.loop.clock.monotonic()),
             self.launcher_keys.keep_current,
         ):
@@ -320,22 +310,27 @@ class Agent:
     def _on_failure(self, error: BaseException) -> None:
         self.log.failure("a part of the agent failed", error)
 
-    def _on_rank_found(self, rank: FoundRank) -> None:
-        if self.ranks.claim_job(rank.job, rank.uid, rank.pid, rank.slurm_job, is_rank=True):
+    def _on_ranks_found(self, ranks: list[FoundRank]) -> None:
+        for rank in ranks:
             self._secrets.add(rank.job, rank.rank, rank.secrets, self.loop.clock.monotonic())
-
-    def _on_plain_ranks(self, ranks: list[FoundRank]) -> None:
-        if ranks != self._plain_ranks:
-            self._plain_ranks = ranks
+        if ranks != self._found_ranks:
+            self._found_ranks = ranks
             self._update_collectors()
+
+    def _has_process(self, job: str) -> bool:
+        return self.server.has_launcher(job) or any(rank.job == job for rank in self._found_ranks)
 
     def _on_pods_found(self, pods: list[str]) -> None:
         if self._pods.update(pods):
             self._update_collectors()
 
     def _on_collector_signal(self, signal: Signal) -> None:
-        if self.ranks.on_collector_signal(signal):
-            self._send(signal)
+        launch = str(signal.data.get("launch"))  # collectors have ids with the user
+        user = launch.rpartition("user-")[2]
+        if user.isdecimal() and "user" not in signal.data and own_id(launch, int(user)) == launch:
+            data = signal.data | {"launch": given_id(launch), "user": int(user)}
+            signal = msgspec.structs.replace(signal, data=data)
+        self._send(signal)
 
     def _on_rank_signal(self, signal: Signal) -> None:
         # The spool first: it rejects values that cannot be sent, which would break the scrape too.
@@ -343,27 +338,19 @@ class Agent:
         self.jobs.observe(signal)
 
     def _send(self, signal: Signal) -> None:
-        if signal.kind == "job" and self.owners.is_guest(reported_key(signal)):
-            signal = msgspec.structs.replace(signal, data=signal.data | {"is_guest": True})
         self.outgoing.add(self._secrets.redacted(signal))
 
     def _update_collectors(self, suspected_job: str | None = None, *, stalled: bool = True) -> None:
         self.supervisor.notify(
             RankUpdate(
                 ranks=self.ranks.local(),
-                users=self._users,
                 pods=self._pods.jobs,
-                found=self._plain_ranks,
+                found=[rank for rank in self._found_ranks if rank.program],
                 witnesses_lost=self._witnesses_lost,
                 suspected_job=suspected_job,
                 stalled=stalled,
             )
         )
-
-    def _refresh_owners(self) -> None:
-        if (users := self.owners.refresh()) != self._users:
-            self._users = users
-            self._update_collectors()
 
     def _on_witness_lost(self) -> None:
         """Repeat what a witness lacks if it has started again."""
@@ -389,6 +376,8 @@ class Agent:
                 self._execute(witness, order.with_listed_ranks())
 
     def _execute(self, witness: str, order: Order) -> None:
+        if order.launch and order.user is not None:
+            order = msgspec.structs.replace(order, launch=own_id(order.launch, order.user))
         if order.order == "probe":
             self._execute_probe(witness, order)
             return

@@ -263,8 +263,7 @@ class Supervisor:
         self._checked_t = loop.clock.monotonic()
         self.restarts = 0
         #: Called with each rank that a collector has found, before the signals of that reading.
-        self.on_rank: Callable[[FoundRank], object] = lambda rank: None
-        self.on_plain_ranks: Callable[[list[FoundRank]], object] = lambda ranks: None
+        self.on_ranks: Callable[[list[FoundRank]], object] = lambda ranks: None
         self.on_pods: Callable[[list[str]], object] = lambda pods: None
         self._pods: list[str] = []
         self.on_read: Callable[[ReadResult], None] = lambda result: None
@@ -383,12 +382,9 @@ class Supervisor:
         state = self.states.get(result.collector)
         if state is None:
             return
-        if isinstance(result.outcome, Readings):
-            for rank in result.outcome.ranks:
-                self.on_rank(rank)
-            if result.outcome.pods is not None:
-                self._pods = result.outcome.pods
-                self.on_plain_ranks([rank for rank in result.outcome.ranks if rank.program])
+        if isinstance(result.outcome, Readings) and result.outcome.pods is not None:
+            self._pods = result.outcome.pods
+            self.on_ranks(result.outcome.ranks)
         self.on_pods(self._pods)  # also if they are the same: their jobs may be known by now
         for signal in state.update(result):
             self._emit(signal)

@@ -25,7 +25,7 @@ from outrider.base.rank_environment import (
     start_of,
     torchrun_name,
 )
-from outrider.model.job_keys import id_for_user, job_key
+from outrider.model.job_keys import id_for_user, job_key, own_id
 from outrider.protocol.pod_jobs import PodJob
 
 #: Programs that end with the one that they run. A batch script may not, but Slurm has its text.
@@ -63,8 +63,6 @@ class ProcessInfo:
     is_excluded: bool = False
     #: Uid of its pod, if that decides which job it belongs to: it cannot name its job itself.
     pod: str = ""
-    #: The Slurm job that its cgroups name; empty: none.
-    slurm_job: str = ""
 
     @property
     def may_be_rank(self) -> bool:
@@ -88,6 +86,7 @@ class RankProcess:
     launcher: which launcher's variables identify it.
     oom_file, oom_kills: its cgroup's `memory.events`, and the OOM kills counted there at first.
     user: number of the user that it runs as.
+    launcher_user: that of the `outrider run` that has started it; None: there is none.
     wrapper: pid of the topmost wrapper that runs this rank alone; 0: there is none. Below one,
         `pid` is the program that has used most processor time.
     """
@@ -106,10 +105,15 @@ class RankProcess:
     oom_kills: int = 0
     user: int = 0
     wrapper: int = 0
+    launcher_user: int | None = None
 
     @property
     def job_key(self) -> str:
-        return job_key(self.job, self.launch)
+        return job_key(self.job, own_id(self.launch, self.user))
+
+    @property
+    def job_user(self) -> int:
+        return self.user if self.launcher_user is None else self.launcher_user
 
     @property
     def root(self) -> int:
@@ -134,7 +138,7 @@ def with_pod_job(process: ProcessInfo, pods: Mapping[str, PodJob]) -> ProcessInf
 
 
 def _key_of(process: ProcessInfo) -> str:
-    launch = id_for_user(launch_of(process.environment), process.user)
+    launch = own_id(launch_of(process.environment), process.user)
     return job_key(job_name(process.environment), launch)
 
 
@@ -344,22 +348,19 @@ class ProcessTree:
         Where torchrun or `outrider run` starts a job's ranks, no other process is one. Of several
         Slurm steps, the one with most tasks counts, then the busiest; the batch script comes last.
         """
-        launched = {(p.user, _key_of(p)) for p in self._processes.values() if p.is_launcher}
+        launched = {_key_of(p) for p in self._processes.values() if p.is_launcher}
         workers = [rank for rank in ranks if self._has(rank.pid, "TORCHELASTIC_RUN_ID")]
-        launched.update((rank.user, rank.job_key) for rank in workers)
+        launched.update(rank.job_key for rank in workers)
         tasks = []
         for rank in ranks:
-            if (rank.user, rank.job_key) not in launched:
+            if rank.job_key not in launched:
                 tasks.append(rank)
             elif not self._has(rank.pid, "TORCHELASTIC_RUN_ID"):
                 self.excluded.add(rank.pid)
         main = {
-            (task.user, task.job_key): self._step(task)
-            for task in sorted(tasks, key=self._main_step_priority)
+            task.job_key: self._step(task) for task in sorted(tasks, key=self._main_step_priority)
         }
-        return workers + [
-            task for task in tasks if self._step(task) == main[task.user, task.job_key]
-        ]
+        return workers + [task for task in tasks if self._step(task) == main[task.job_key]]
 
     def _step(self, rank: RankProcess) -> str | None:
         return self._processes[rank.pid].environment.get("SLURM_STEP_ID")
@@ -374,9 +375,9 @@ class ProcessTree:
         A later one with another parent is a helper that has detached itself. Of those with the
         first one's parent, such as the containers of a pod, the busiest counts.
         """
-        same: dict[tuple[int, str, str, int, int], list[RankProcess]] = defaultdict(list)
+        same: dict[tuple[str, int, int], list[RankProcess]] = defaultdict(list)
         for rank in sorted(ranks, key=lambda rank: self._processes[rank.root].start_ticks):
-            same[rank.user, rank.job, rank.launch, rank.attempt, rank.rank].append(rank)
+            same[rank.job_key, rank.attempt, rank.rank].append(rank)
         kept = []
         for candidates in same.values():
             parent = self._processes[candidates[0].root].parent

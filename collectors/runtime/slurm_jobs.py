@@ -7,15 +7,11 @@ import re
 from pathlib import Path
 from typing import Final
 
-from outrider.model.job_keys import job_id_of
-
 #: From the root: users can create groups of any name below their own slice.
 _JOB_GROUP: Final = re.compile(
     r"^\d+:[^:\n]*:/(?:slurm[^/\n]*/uid_\d+|system\.slice/[^/\n]*slurmstepd\.scope)/job_(\d+)\b",
     re.MULTILINE,
 )
-#: Slurm's highest `MaxJobId` is 67,043,328.
-_ID_DIGITS_MAX: Final = 8
 
 
 def slurm_job_of(pid: int, proc: Path = Path("/proc")) -> str:
@@ -33,14 +29,3 @@ def _job_in(process: Path) -> str:
     except OSError:
         return ""
     return found[1] if found else ""
-
-
-def is_member(launch: str, slurm_job: str) -> bool:
-    """Return whether a process runs in the Slurm job whose id it gives."""
-    return slurm_job == job_id_of(launch) != ""
-
-
-def is_guest(launch: str, slurm_job: str) -> bool:
-    """Return whether a process of one Slurm job gives the id of another, as a spare does."""
-    claimed = job_id_of(launch)
-    return slurm_job not in ("", claimed) and claimed.isdecimal() and len(claimed) <= _ID_DIGITS_MAX

@@ -39,19 +39,16 @@ class MetricSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FoundRank(msgspec.Struct, frozen=True, array_like=True):
-    """A process that a collector takes for a rank of the job with a key, and its user.
+    """A process that a collector takes for a rank of the job with a key.
 
     `program`: the pid of what it runs, perhaps below a wrapper; 0: unknown, or it uses the SDK.
-    `secrets`: the values of its secret variables. `slurm_job`: the one that its cgroups name.
+    `secrets`: the values of its secret variables.
     """
 
     job: str
-    uid: int
-    pid: int
     rank: int = 0
     program: int = 0
     secrets: tuple[str, ...] = ()
-    slurm_job: str = ""
 
 
 class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):
@@ -110,7 +107,6 @@ class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):
     """Sent to every collector: the current local ranks, and a job that is suspected to hang.
 
     `stalled`: False if the job may well be running, and only one of its nodes is late.
-    `users`: job -> the users whose processes may be its ranks; a job that is missing has no owner.
     `pods`: uid -> job, for those of `Readings.pods` that a witness has answered about.
     `found`: the ranks without the SDK.
     `witnesses_lost`: how often a witness has stopped answering; it may have lost its state.
@@ -119,7 +115,6 @@ class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):
     ranks: list[LocalRank] = []
     suspected_job: str | None = None
     stalled: bool = True
-    users: dict[str, list[int]] = {}
     pods: dict[str, PodJob] = {}
     found: list[FoundRank] = []
     witnesses_lost: int = 0

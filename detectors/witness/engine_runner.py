@@ -43,12 +43,12 @@ from outrider.catalogue import RESPONSES
 from outrider.incidents import CopyRequest, Decision, ProbeRequest, Vote, WitnessView
 from outrider.model.fleet import Fleet, Job
 from outrider.model.fleet_change import FleetChange
-from outrider.model.job_keys import id_of, name_of
+from outrider.model.job_keys import given_id, id_of, job_key, name_of
 from outrider.protocol.heartbeat_signals import as_signal
 from outrider.protocol.restart_summaries import NodeRanks, as_node_ranks
 from outrider.protocol.step_summaries import NodeSteps, as_node_steps
 from outrider.protocol.wire import Heartbeat
-from outrider.signals import KINDS, Signal, reported_key
+from outrider.signals import KINDS, Signal, own_key, reported_key
 
 log = structlog.get_logger()
 
@@ -451,6 +451,11 @@ class EngineRunner:
         has_made_way = key not in self.jobs and self._engine.job_count() <= count
         others = list(self.jobs) if has_made_way else []
         self._remember_job(key, signal)
+        # Witnesses may hear two users' jobs in different orders. The id with the user prevails.
+        plain = job_key(name_of(key), given_id(id_of(key)))
+        if plain != key and plain in self.jobs and self.user_of(plain) == self.user_of(key):
+            self.forget_job(plain, Announce.NOTHING)
+            self.on_dropped(plain)
         for other in others:
             if not self._engine.has_job(other):
                 self.forget_job(other)
@@ -515,6 +520,8 @@ class EngineRunner:
     def restore_job(self, job: Signal) -> None:
         """Take over a job from the ledger, unless this attempt or a later one is known."""
         key = reported_key(self._with_id(job))
+        if own_key(job) != key and own_key(job) in self.jobs:
+            return
         unwritten = self._new_jobs.get(key)
         if unwritten is not None and unwritten.data.get("over") and unwritten.value == job.value:
             return

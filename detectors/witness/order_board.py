@@ -6,13 +6,14 @@ only if its node has an order of its own, which few have.
 
 import asyncio
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
 from detectors.ledger.protocol import Ledger
+from outrider.model.job_keys import job_key
 from outrider.protocol.wire import Order
 
 #: Orders in one answer.
@@ -33,9 +34,16 @@ class _SharedOrder:
 
 
 class OrderBoard:
-    """Tracks which nodes have orders, and wakes their long polls."""
+    """Tracks which nodes have orders, and wakes their long polls.
 
-    def __init__(self, ledger: Ledger) -> None:
+    Args:
+        user_of: returns the user who runs a job; None: that is not known.
+    """
+
+    def __init__(
+        self, ledger: Ledger, user_of: Callable[[str], int | None] = lambda job: None
+    ) -> None:
+        self._user_of = user_of
         self._ledger = ledger
         #: Number up to which the ledger was read; None: not yet.
         self._position: int | None = None
@@ -58,7 +66,7 @@ class OrderBoard:
         for added in new:
             if added.order.number <= position:  # a later one comes with the next call
                 until = now + (added.keep_seconds or 0.0)
-                body = msgspec.json.encode(added.order)
+                body = self._encode(added.order)
                 self._shared.append(_SharedOrder(added.order, frozenset(added.nodes), until, body))
                 nodes.update(added.nodes)
         self._position = position
@@ -84,13 +92,18 @@ class OrderBoard:
         # The ledger is asked for a node's own orders, because a `stop` may have been cleared.
         if self._position is None or self._own.get(node, 0) > after:
             orders = await self._ledger.read_orders(node, after, ANSWER_MAX)
-            return [msgspec.json.encode(order) for order in orders]
+            return [self._encode(order) for order in orders]
         now = self._ledger.clock.monotonic()
         return [
             shared.body
             for shared in self._shared
             if shared.order.number > after and node in shared.nodes and shared.until > now
         ][:ANSWER_MAX]
+
+    def _encode(self, order: Order) -> bytes:
+        """Add the job's user: on a node, another user's job may have the same name and id."""
+        user = self._user_of(job_key(order.job, order.launch)) if order.job else None
+        return msgspec.json.encode(msgspec.structs.replace(order, user=user))
 
     async def wait(self, node: str, seconds: float) -> None:
         """Return when there is a new order for `node`, or after `seconds`."""

@@ -235,7 +235,7 @@ class Witness:
         self.coverage = self.routes.coverage
         self.coverage.store_gaps = self.prometheus.gaps if self.prometheus else None
         self.coverage.sensor_gaps = self.sensors.gaps
-        self.order_board = OrderBoard(self.ledger)
+        self.order_board = OrderBoard(self.ledger, self.engine.user_of)
         self.receiver: HeartbeatReceiver | None = None
         self.tls: ReloadingContext | None = None
         self.lag_seconds = 0.0
@@ -331,9 +331,9 @@ class Witness:
                 if self.follower is not None:
                     group.create_task(self._keep_running(self.follower.run))
                 if self._team_clusters:
-                    group.create_task(
-                        teams.follow_namespaces(self.routes.namespaces, self._team_clusters)
-                    )
+                    known = self.routes.namespaces
+                    in_slurm = self.recent_state.slurm_names
+                    group.create_task(teams.follow_namespaces(known, self._team_clusters, in_slurm))
 
     async def _keep_running(self, part: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run a part again after an error: all witnesses get the same input, and would all end."""

@@ -23,7 +23,7 @@ from outrider.incidents import (
 from outrider.incidents.alerts import ALERT_CHANGED
 from outrider.incidents.outage_text import full_text
 from outrider.model.fleet import Fleet, Job
-from outrider.model.job_keys import id_of, name_of
+from outrider.model.job_keys import given_id, id_of, name_of
 from outrider.model.node_conditions import NodeChange
 from outrider.protocol.wire import Order, rank_ranges
 from outrider.signals import Subject
@@ -74,7 +74,7 @@ def action_row(
     if isinstance(restart := action.target, RestartTarget):
         slots = target.get("slots", ())
         target["environment"] = start_environment(
-            restart.job, restart.launch, restart.attempt + 1, action.fence, slots
+            restart.job, given_id(restart.launch or ""), restart.attempt + 1, action.fence, slots
         )
     if action.action in ("quarantine", "drain") and incident and incident.details.jobs:
         target["job_keys"] = incident.details.job_keys or incident.details.jobs

@@ -4,6 +4,9 @@ The id is Slurm's job id, a Kubernetes uid, one that `outrider run` makes, or el
 messages call it `launch`. Ids are only compared for equality. The name is part of the key because
 one id can have several trainings, and because logs and site files give no id. Tables in a witness
 use keys. What leaves it, such as a webhook or an order, has the name and the id as two fields.
+
+Users choose names and ids, so a job is also one user's. An agent's keys always have the user
+(`own_id`). A witness adds it only to a job whose name and id another user's job already has.
 """
 
 from collections import Counter
@@ -34,7 +37,19 @@ def id_of(key: str) -> str:
 
 def id_for_user(launch: str, uid: int) -> str:
     """Return the id of a process's job. A missing one, or another user's, becomes its user's."""
-    return launch if job_id_of(launch) else f"user-{uid}"
+    return given_id(launch) if job_id_of(launch) else f"user-{uid}"
+
+
+def own_id(launch: str, uid: int) -> str:
+    """Return an id that no other user's job can have: `4711.user-1000`, or `user-1000`."""
+    return f"{given_id(launch)}.user-{uid}" if job_id_of(launch) else f"user-{uid}"
+
+
+def given_id(launch: str) -> str:
+    """Return an id without the user that `own_id` has added."""
+    while (parts := launch.rpartition(".user-"))[1] and parts[2].isdecimal():
+        launch = parts[0]
+    return launch
 
 
 def job_id_of(launch: str) -> str:
@@ -42,6 +57,7 @@ def job_id_of(launch: str) -> str:
 
     The example scripts add `.taskN` within an array.
     """
+    launch = given_id(launch)
     return "" if is_user_id(launch) else launch.partition(".task")[0]
 
 
@@ -71,6 +87,11 @@ def spare_of(comment: str) -> str:
 def may_be_same(key: str, other: str) -> bool:
     """Return whether two keys can mean one job: without an id, any of that name is meant."""
     return key == other or (name_of(key) == name_of(other) and not (id_of(key) and id_of(other)))
+
+
+def addresses(key: str, own_key: str) -> bool:
+    """Return whether an order's key means an agent's job: without a user, any user's is meant."""
+    return may_be_same(key, own_key) or key == job_key(name_of(own_key), given_id(id_of(own_key)))
 
 
 def short_forms(keys: Iterable[str]) -> dict[str, str]:

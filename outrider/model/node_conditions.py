@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from outrider.base.shell_commands import outrider_command
-from outrider.model.job_keys import id_of, name_of
+from outrider.model.job_keys import given_id, id_of, name_of
 
 #: Begins the reason of a node that someone else has taken out of service.
 DRAINED_BY_OTHERS: Final = "drained in its scheduler"
@@ -107,7 +107,9 @@ def state_word(condition: NodeCondition) -> str:
 
 def batch_host_advice(node: str, jobs: Sequence[str]) -> str:
     """Return what must come before the repair of a node that runs the batch scripts of jobs."""
-    requeue = shlex.join(["scontrol", "requeue", ",".join(id_of(job) or "JOB_ID" for job in jobs)])
+    requeue = shlex.join(
+        ["scontrol", "requeue", ",".join(given_id(id_of(job)) or "JOB_ID" for job in jobs)]
+    )
     names = ", ".join(map(name_of, jobs))
     if len(jobs) > 1:
         return (

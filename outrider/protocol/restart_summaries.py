@@ -101,6 +101,7 @@ def _form(signal: Signal) -> tuple[object, ...]:
         signal.node,
         signal.job,
         signal.data.get("launch"),
+        signal.data.get("user"),
         signal.source,
         signal.value,
         signal.data.keys(),

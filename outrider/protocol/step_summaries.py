@@ -108,7 +108,8 @@ def topics(signal: Signal) -> list[Hashable]:
     if signal.kind == "gpu_state":
         return [(signal.source, signal.gpu, signal.uuid, signal.pci)]
     ranks = signal.data["ranks"] if signal.kind == STEPS else [signal.rank]
-    launch = str((signal.data["same"] if signal.kind == STEPS else signal.data).get("launch"))
+    data = signal.data["same"] if signal.kind == STEPS else signal.data
+    launch = f"{data.get('launch')} {data.get('user')}"
     return [(signal.source, signal.job, launch, rank) for rank in ranks]
 
 
@@ -130,6 +131,7 @@ def _belongs_to(first: Signal, step: Signal) -> bool:
         and step.node == first.node
         and step.job == first.job
         and step.data.get("launch") == first.data.get("launch")
+        and step.data.get("user") == first.data.get("user")
         and step.source == first.source
         and 0 <= step.t - first.t <= TOGETHER_SECONDS
         and step.data.keys() == first.data.keys()

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from outrider.base.errors import OutriderError
+from outrider.base.system.linux import restrict_writes
 from outrider.protocol.area import EACH_STEP, CopyArea, Label
 from outrider.protocol.lost_ranks import LostRanks, OrderedSnapshot, WrittenSnapshot
 from outrider.snapshots import run_record
@@ -185,6 +186,8 @@ def main() -> int:
     """Carry out the task on standard input, print its result, and return the exit status."""
     lost = LostRanks.decode(sys.stdin.buffer.read())
     try:
+        if "/" not in lost.within:
+            restrict_writes(lost.within)  # a rank can make a link after `_check_within`
         _adopt_umask(Path(lost.root, lost.job))
         manifest = write_lost_ranks(lost)
     except (OutriderError, OSError, ValueError) as error:

@@ -264,7 +264,9 @@ NEW_UID = "7d3f0a52-9c1b-4e86-b2d4-5f6a7b8c9d0e"
 
 
 @pytest.mark.parametrize("kind", ["Job", "JobSet", "TrainJob", "PyTorchJob", "VolcanoJob"])
-@pytest.mark.parametrize(("launch", "status"), [(NEW_UID, "done"), (OLD_UID, "job_over")])
+@pytest.mark.parametrize(
+    ("launch", "status"), [(NEW_UID, "done"), (f"{NEW_UID}.user-7", "done"), (OLD_UID, "job_over")]
+)
 async def test_an_order_names_its_job_by_the_uid(start, kind: str, launch: str, status: str):
     kube, scheduler = await start(kind)
     for pod in kube.pods.values():
@@ -867,6 +869,47 @@ async def test_leaves_another_teams_pods_with_the_same_label_alone(
         await scheduler.restart(msgspec.structs.replace(RESTART, launch=launch))
         assert kube.placed() == ["n1", "n9", "n3"]
     assert {method for method, path, _ in kube.requests if "/other/" in path} == {"GET"}
+
+
+@pytest.mark.parametrize("launch", [NEW_UID, f"{NEW_UID}.user-1000"], ids=["first", "later"])
+async def test_another_users_pods_with_a_copied_uid_do_not_prevent_a_restart(
+    start_kube, monkeypatch, launch
+) -> None:
+    kube, _, scheduler = await start_kube(namespaces=("other", "default"))
+    others = [kube_cluster.pod(f"x{node}", 0, "j1", 0, node, kube.owner) for node in NODES]
+    for pods, user in ((kube.pods.values(), 1000), (others, 1001)):
+        for pod in pods:
+            pod["metadata"]["labels"]["jobset.sigs.k8s.io/jobset-uid"] = NEW_UID
+            pod["spec"]["securityContext"] = {"runAsUser": user}
+    for pod in others:
+        pod["metadata"]["namespace"] = "other"
+    serve = kube._serve
+    monkeypatch.setattr(
+        kube,
+        "_serve",
+        lambda request, body: (
+            kube._page(others, request)
+            if request.path.endswith("/other/pods")
+            else serve(request, body)
+        ),
+    )
+    assert (await scheduler.locate("j1", launch, "default")).namespace == "default"
+    assert (await scheduler.job("j1", launch)).state == "running"
+    assert not [path for _, path, _ in kube.requests if "/other/" in path]
+    await scheduler.restart(msgspec.structs.replace(RESTART, launch=launch, user=1000))
+    assert kube.placed() == ["n1", "n9", "n3"]
+
+
+async def test_another_users_fault_restarts_no_pods(both) -> None:
+    kube, scheduler = both
+    for pod in kube.pods.values():
+        pod["spec"]["securityContext"] = {"runAsUser": 1000}
+    with pytest.raises(SchedulerError, match="runs as user 1001"):
+        await scheduler.restart(msgspec.structs.replace(RESTART, user=1001))
+    assert {method for method, _, _ in kube.requests} == {"GET"}
+    for pod in kube.pods.values():
+        pod["spec"]["hostUsers"] = False
+    assert (await scheduler.restart(msgspec.structs.replace(RESTART, user=1001))).status == "done"
 
 
 async def test_a_restart_that_ends_does_not_mark_a_later_order_as_done(both, monkeypatch) -> None:

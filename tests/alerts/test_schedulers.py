@@ -1139,3 +1139,13 @@ async def test_the_next_step_waits_for_the_end_of_a_pause(monkeypatch):
     controls = AsyncMock(side_effect=[[Mock(kind="pause")], LedgerError("down"), []])
     await ActionPause(Mock(controls=controls)).wait(0.0)
     assert controls.await_count == 3
+
+
+async def test_slurm_restarts_the_later_of_two_users_jobs_only_for_its_submitter(tmp_path: Path):
+    slurm = FakeSlurm(tmp_path)
+    slurm.one = replace(slurm.one, user=1000)
+    scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), slurm)
+    with pytest.raises(SchedulerError, match="did not submit"):
+        await scheduler.restart(msgspec.structs.replace(RESTART, launch="7.user-5", user=5))
+    await scheduler.restart(msgspec.structs.replace(RESTART, launch="7.user-1000", user=1000))
+    assert (slurm.restarts(), read_map(tmp_path, "j1").launch) == (1, "7")

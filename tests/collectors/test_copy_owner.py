@@ -13,7 +13,6 @@ from collectors.agent.base.slots import ConnectedRank, NodeSlots
 from collectors.agent.copies.partner import PartnerCopies, PartnerSettings
 from collectors.agent.copies.partner_store import CopyStore
 from collectors.agent.jobs import ranks as ranks_module
-from collectors.agent.jobs.job_owners import JobOwners
 from collectors.agent.jobs.ranks import RankManager
 from outrider.base.system.clock import ManualClock
 from outrider.protocol import area, cells, progress_page
@@ -54,8 +53,6 @@ class Node:
         self.partner = PartnerCopies(settings, {}.get)
         self.partner.start()
         self.table = NodeSlots(self.folder / "slots", "b", areas * AREA_BYTES + area.HEAD_BYTES)
-        owners = JobOwners("b", self.clock.monotonic)
-        owners.has_process = self.launchers.__contains__
         loop = Mock(clock=self.clock, post=lambda callback: callback())
         loop.call_later = lambda _, callback: self.waiting.append(callback)
         self.ranks = RankManager(
@@ -68,7 +65,7 @@ class Node:
             launchers=lambda: len(self.launchers),
             partner=self.partner,
             on_change=Mock(),
-            owners=owners,
+            has_process=lambda job: job.removesuffix(".user-0") in self.launchers,
             kept_seconds=KEPT_SECONDS,
         )
         return self
@@ -299,13 +296,6 @@ def test_a_freed_area_that_stays_open_does_not_hold_up_the_next_eviction(node, m
         node.end("b")
         node.settle()
         assert node.ranks.copies.make_room(node.rank("c")) and not list(node.table)
-
-
-def test_a_failed_jobs_name_is_free_long_before_its_copies_are(node):
-    node.start().train("a", uid=1000)
-    node.end("a")
-    assert not node.ranks.may_use_job("a", 1001)
-    assert node.held(601) == {"a"} and node.ranks.may_use_job("a", 1001)
 
 
 def test_a_restarted_agent_hands_out_the_copies_that_it_keeps_for_a_partner(node):

@@ -14,7 +14,7 @@ import pytest
 from fake_ras import FakeRas
 
 from collectors.flight import Flight
-from collectors.ras import Ras, request_status
+from collectors.ras import Ras, _Request
 from collectors.runtime.types import (
     CallTracker,
     CollectorContext,
@@ -267,7 +267,7 @@ def test_reports_unreachable_peers_as_errors_of_rank_zero(server: FakeRas, tmp_p
 def test_silent_ras_is_an_error_within_the_deadline() -> None:
     server = FakeRas(mood="silent")
     with pytest.raises(CollectorError, match="timed out"):
-        request_status(server.address, seconds=0.05)
+        _Request(server.address, 0.05, as_json=True).answer(0.05)
     server.close()
 
 
@@ -275,7 +275,7 @@ def test_a_connection_that_a_stopped_rank_got_is_made_again(server, monkeypatch)
     monkeypatch.setattr("collectors.ras.GREETING_SECONDS", 0.05)
     monkeypatch.setattr("collectors.ras.CONNECTIONS_MAX", 1000)
     server.silent_connections = 2
-    assert json.loads(request_status(server.address, 120.0)) == STATUS
+    assert json.loads(_Request(server.address, 120.0, as_json=True).answer(120.0)) == STATUS
 
 
 def test_a_slow_answer_is_awaited_over_several_readings(
@@ -337,6 +337,19 @@ def test_the_answer_of_another_job_is_refused(server: FakeRas, tmp_path: Path) -
     ras.on_update(suspect("j1"))
     with pytest.raises(CollectorError, match="another job"):
         ras.read(1.0)
+
+
+def test_each_users_job_of_one_name_gets_only_its_own_answer(server: FakeRas, tmp_path: Path):
+    ras = make_ras(server, tmp_path)
+    ranks = [
+        LocalRank(job="j1", rank=0, slot=0, attempt=1, pid=pid, world=4, launch=f"7.user-{pid}")
+        for pid in (700, 100)
+    ]
+    ras.on_update(RankUpdate(ranks=ranks, suspected_job="j1"))
+    with pytest.raises(CollectorError, match="another job"):
+        ras.read(1.0)
+    ras.read(2.0)
+    assert [signal.data["launch"] for signal in ras.read(20.0).signals] == ["7.user-100"]
 
 
 def test_a_large_job_is_asked_for_text(server: FakeRas, tmp_path: Path) -> None:

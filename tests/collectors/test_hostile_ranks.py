@@ -25,14 +25,13 @@ from collectors.agent.jobs.local_socket import (
 )
 from outrider.base.system.linux import F_ADD_SEALS, F_SEAL_WRITE
 from outrider.protocol import area, progress_page
-from outrider.protocol.cells import SideCell
 from outrider.signals import KINDS
 from testbed.fake_witness import AgentClient
 
 HOSTILE = 65534
 HONEST = 65533
 FORGED = "forged"
-#: Both users give this id. With different ones, or none, their jobs have nothing in common.
+#: Both users give this id.
 SAME_ID = {"launch": "7"}
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as two other users")
 
@@ -108,44 +107,6 @@ def keep_the_memory_of_every_attempt(ranks: Ranks) -> None:
     assert os.fstat(name_only).st_size == 0
 
 
-def take_over_job_that_waits_for_its_restart(ranks: Ranks) -> None:
-    script = (
-        f"import os, socket, sys; os.seteuid({HONEST}); s = socket.socket(socket.AF_UNIX);"
-        "s.connect(sys.argv[1]); s.sendall(sys.argv[2].encode()); s.recv(999)"
-    )
-    hello = '{"hello": "rank", "job": "failed", "launch": "7", "slot": 0, "rank": 0}\n'
-    subprocess.run([sys.executable, "-S", "-c", script, ranks._socket, hello], check=True)
-    assert "another user" in ranks.hello("failed", attempt=2)[1]["error"]
-
-
-def wait_with_a_refused_hello(ranks: Ranks) -> None:
-    """Name a job before it starts, and leave no slot that would keep it from starting."""
-    early, answer = ranks.hello("later", copy_bytes=1 << 60)
-    assert not answer["ok"]
-    assert Ranks(ranks._socket, HONEST, ranks._resources).hello("later")[1]["ok"]
-    early.send({"event": {"kind": "process_exit", "value": 1, "text": FORGED}})
-    assert "another user" in early.request({})["error"]
-
-
-def take_back_a_farewell(ranks: Ranks) -> None:
-    """Finish under a job's name, and change the page when that job runs."""
-    script = (
-        f"import os, socket, sys; os.seteuid({HOSTILE}); s = socket.socket(socket.AF_UNIX);"
-        "s.connect(sys.argv[1]); s.sendall(sys.argv[2].encode());"
-        "print(s.recv(999).decode(), end='', flush=True); sys.stdin.read()"
-    )
-    hello = '{"hello": "rank", "job": "later", "launch": "7", "slot": 9, "rank": 9}\n'
-    command = [sys.executable, "-S", "-c", script, ranks._socket, hello]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
-        page = progress_page.open_progress_page(json.loads(child.stdout.readline())["progress"])
-        ranks._resources.callback(page.close)
-        progress_page.SideWriter(page).write(SideCell(farewell="end"))
-    honest = Ranks(ranks._socket, HONEST, ranks._resources)
-    assert any(honest.hello("later")[1]["ok"] for _ in range(100))
-    progress_page.SideWriter(page).write(SideCell(farewell="none"))
-    assert "another user" in ranks.hello("later", attempt=2)[1].get("error", "")
-
-
 def use_every_slot(ranks: Ranks) -> None:
     while ranks.hello("own", slot=len(os.listdir(ranks._socket.parent / "slots")))[1]["ok"]:
         pass
@@ -157,16 +118,18 @@ def use_every_connection(ranks: Ranks) -> None:
 
 
 def take_over_job(ranks: Ranks) -> None:
-    _, answer = ranks.hello("honest", attempt=9)
-    assert not answer["ok"] and "another user" in answer["error"]
+    rank, answer = ranks.hello("honest", attempt=9)
+    assert f"user-{HOSTILE}" in answer["copy"]
+    rank.send({"event": {"kind": "rank_error", "text": FORGED, "data": {"user": HONEST}}})
 
 
 def report_exit_of_other_job(ranks: Ranks) -> None:
     launcher = ranks.call()
     launcher.request({"hello": "launcher"})
     report = {"job": "honest", "attempt": 1, "rank": 0, "code": 1} | SAME_ID
-    answer = launcher.request({"exit": report})
-    assert not answer["ok"] and "another user" in answer["error"]
+    launcher.send({"exit": report})
+    launcher.send({"exit": report | {"launch": f"7.user-{HONEST}"}})
+    launcher.request({})  # answered after all before it
 
 
 def invent_job_names(ranks: Ranks) -> None:
@@ -184,7 +147,7 @@ def invent_job_names(ranks: Ranks) -> None:
 
 def take_over_job_as_root_of_a_container(ranks: Ranks) -> None:
     answer = hello_from_container(ranks._socket, "true", job="honest", **SAME_ID)
-    assert "another user" in answer["error"]
+    assert "7.user-0" in answer["copy"]
 
 
 def hello_from_container(socket: Path, mounts: str, **fields: Any) -> dict[str, Any]:
@@ -230,10 +193,11 @@ def send_generated_lines(ranks: Ranks) -> None:
             )
         )
         client = chance.choice(clients)
-        if client is rank and "event" in line and event["kind"] in RANK_KINDS:
+        is_event = client is rank and "event" in line and event["kind"] in RANK_KINDS
+        if is_event or (client is launcher and line.keys() <= {"exit", "job"}):
             client.send(line)  # not answered; it must count for the sender's own job
-        else:
-            assert not client.request(line)["ok"], line
+        elif client.request(line)["ok"]:
+            clients[0] = ranks.call() if chance.random() < 0.2 else rank
 
 
 @pytest.fixture
@@ -254,9 +218,6 @@ def shared() -> Iterator[Path]:
         lease_files,
         reach_files_by_name,
         keep_the_memory_of_every_attempt,
-        take_over_job_that_waits_for_its_restart,
-        wait_with_a_refused_hello,
-        take_back_a_farewell,
         use_every_slot,
         use_every_connection,
         take_over_job,
@@ -285,16 +246,18 @@ def test_hostile_user_does_not_affect_other_users_ranks(
         memory = progress_page.open_progress_page(answer["progress"])
         resources.callback(memory.close)
         progress_page.ProgressWriter(memory).end(7, now - 1, now, (1.0, *[float("nan")] * 6))
-        assert witness.first("step", job="honest").value == 7
+        own_step = ("step", 7, HONEST)
+        witness.wait(
+            lambda _: own_step in [(s.kind, s.value, s.data.get("user")) for s in witness.signals]
+        )
         assert honest.hello("honest", slot=1)[1]["ok"]
         witness.order(number=1, id="o", order="copy")  # to every job
         witness.wait(lambda _: progress_page.read_command(memory, 0))
     assert agent.poll() is None
+    of_others = [signal for signal in witness.signals if signal.data.get("user") != HOSTILE]
+    assert not [signal for signal in of_others if FORGED in repr(signal)]
     assert not [
-        signal for signal in witness.signals if signal.job != "own" and FORGED in repr(signal)
-    ]
-    assert not [
-        signal for signal in witness.signals if signal.kind == "process_exit" and signal.value == 1
+        signal for signal in of_others if (signal.kind, signal.value) == ("process_exit", 1)
     ]
 
 

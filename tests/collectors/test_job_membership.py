@@ -13,7 +13,8 @@ import pytest
 from support.launchers import SECONDS
 from support.time_limits import patient
 
-from collectors.processes import Processes, ProcessInfo, identify_rank, pod_uid, select_ranks
+from collectors.processes import Processes, ProcessInfo, identify_rank, pod_uid
+from collectors.runtime.process_tree import ProcessTree
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
 from detectors.witness.intake.job_membership import JobAssembler
 from drills.harness.ports import free_port
@@ -119,7 +120,7 @@ def test_reports_local_members_and_world_size(
     assert job.data["synchronous"] is False and "slots" not in job.data
 
 
-def test_a_slurm_job_is_reported_after_guests_with_its_name_and_its_id(
+def test_a_slurm_job_is_reported_beside_another_users_with_its_name_and_its_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proc = FakeProc(tmp_path)
@@ -139,7 +140,11 @@ def test_a_slurm_job_is_reported_after_guests_with_its_name_and_its_id(
     jobs += [signal for signal in outcome.signals if signal.kind == "job"]
     reported = [(job.data["launch"], job.data["user"]) for job in jobs]
     assert reported == [("40", 1001), ("42", 1001), ("42", 1000)]
-    assert [rank.slurm_job for rank in outcome.ranks] == ["40", "42"]
+    assert [rank.job for rank in outcome.ranks] == [
+        "j@40.user-1001",
+        "j@42.user-1001",
+        "j@42.user-1000",
+    ]
 
 
 def test_reports_all_slots_of_a_single_node_job(
@@ -182,7 +187,7 @@ def test_selects_workers_and_not_torchrun_in_a_pod() -> None:
         ProcessInfo(10, 1, 110, "torchrun", POD),
         ProcessInfo(11, 10, 111, "python", {**POD, **workers}),
     ]
-    (found,) = select_ranks(processes)
+    (found,) = ProcessTree(processes).ranks
     assert (found.pid, found.job, found.rank, found.launcher) == (11, "llm", 1, "torchrun")
 
 

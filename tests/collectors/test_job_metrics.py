@@ -170,12 +170,18 @@ def test_overhead_and_steps_at_risk_are_those_of_the_worst_rank() -> None:
 
 def test_the_many_jobs_of_one_user_do_not_displace_that_of_another() -> None:
     bench = Bench()
-    bench.metrics.user_of = {"llm": 1000}.get
-    bench.observe("step", 7, job="llm", step_s=1.0)
+    bench.observe("step", 7, job="llm", step_s=1.0, user=1000)
     for number in range(2 * JOBS_MAX):
         bench.now += 1.0
         bench.observe("process_exit", 1, job=f"j{number}", user=1001)
     assert bench.read("outrider_job_step", job="llm") == 7
+
+
+def test_two_users_jobs_of_one_name_have_their_own_series() -> None:
+    bench = Bench()
+    bench.observe("step", 3, job="llm", step_s=1.0, user=1001, attempt=9)
+    bench.observe("step", 7, job="llm", step_s=1.0, user=1000)
+    assert [bench.read("outrider_job_step", job=job) for job in ("llm", "llm@user-1000")] == [3, 7]
 
 
 def test_an_agent_without_a_token_shows_no_job(make_site: Callable[..., Site]) -> None:

@@ -358,7 +358,7 @@ def test_a_rank_that_names_no_gpu_is_on_the_one_where_it_has_most_memory(bench: 
 
 def test_jobs_without_the_sdk_get_their_gpus_by_their_ids(bench: Bench) -> None:
     bench.gpus.set(3, pid=78, pid_memory=1 << 30)
-    found = [FoundRank("a@1", 0, 76, 0, 77), FoundRank("a@2", 0, 75, 0, 78)]
+    found = [FoundRank("a@1", 0, 77), FoundRank("a@2", 0, 78)]
     bench.collector.on_update(RankUpdate(found=found))
     (signal,) = bench.of(bench.read(), "rank_gpus")
     assert (signal.job, signal.data) == ("a", {"uuids": [(0, UUID)], "launch": "2"})
@@ -369,7 +369,7 @@ def test_the_gpus_of_a_ranks_children_are_its_own(tmp_path: Path) -> None:
         (tmp_path / str(pid)).mkdir()
         (tmp_path / f"{pid}/stat").write_text(f"{pid} (python) S {parent} {'0 ' * 20}")
     users = GpuUsers(str(tmp_path))
-    users.set_ranks(RankUpdate(found=[FoundRank("a@1", 0, 77, 0, 77)]))
+    users.set_ranks(RankUpdate(found=[FoundRank("a@1", 0, 77)]))
     for pid in (78, 79, 80):
         users.set_processes(f"GPU-{pid}", {pid: pid << 20})
     assert users.reports() == [

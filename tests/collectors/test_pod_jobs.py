@@ -22,8 +22,8 @@ JOBSET = {"jobset.sigs.k8s.io/jobset-name": "set", "jobset.sigs.k8s.io/jobset-ui
 @pytest.mark.parametrize(
     ("pods", "variables", "key"),
     [
-        (OWNED, {}, "llm@uid-1"),
-        (OWNED, {"OUTRIDER_JOB": "own"}, "own@uid-1"),
+        (OWNED, {}, "llm@uid-1.user-0"),
+        (OWNED, {"OUTRIDER_JOB": "own"}, "own@uid-1.user-0"),
         ({"u": PodJob()}, {}, "run7@user-0"),
         ({"u": PodJob()}, {"JOBSET_NAME": "set"}, "set@user-0"),
         ({}, {}, None),

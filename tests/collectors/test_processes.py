@@ -21,10 +21,9 @@ from collectors.processes import (
     expand_tasks,
     identify_rank,
     parse_environment,
-    select_ranks,
     slurm_slots,
 )
-from collectors.runtime.process_tree import parse_stat
+from collectors.runtime.process_tree import ProcessTree, parse_stat
 from collectors.runtime.types import (
     CallTracker,
     CollectorContext,
@@ -105,7 +104,7 @@ def test_excludes_data_loaders_and_launchers() -> None:
         process(12, 11, "python", **SLURM),
         process(13, 12, "pt_data_worker", **SLURM),
     ]
-    assert [found.pid for found in select_ranks(processes)] == [12]
+    assert [found.pid for found in ProcessTree(processes).ranks] == [12]
 
 
 def test_excludes_torchruns_own_process_under_slurm() -> None:
@@ -114,7 +113,7 @@ def test_excludes_torchruns_own_process_under_slurm() -> None:
         process(11, 10, "python", **{**SLURM, **TORCHRUN}),
         process(12, 10, "python", **{**SLURM, **TORCHRUN, "RANK": "6", "LOCAL_RANK": "2"}),
     ]
-    assert [(found.pid, found.rank) for found in select_ranks(processes)] == [(11, 5), (12, 6)]
+    assert [(found.pid, found.rank) for found in ProcessTree(processes).ranks] == [(11, 5), (12, 6)]
 
 
 def test_excludes_ranks_of_other_emulated_nodes() -> None:

@@ -26,7 +26,9 @@ class Node:
         self.slots.clear()
         names = {"launch": launch, "world": self.world, "attempt": attempt}
         members = [(first + gpu, gpu) for gpu in range(8)]
-        self.emit("job", source="launcher", value=attempt, data=names | {"members": members})
+        self.emit(
+            "job", source="launcher", value=attempt, data=names | {"members": members, "user": 0}
+        )
         for rank, gpu in members:
             identity = ConnectedRank(job="j", slot=rank, rank=rank, gpu_uuid=f"GPU-{gpu}", **names)
             self.slots.append(SimpleNamespace(rank=identity, ended=False))

@@ -1,4 +1,4 @@
-"""A Slurm job's id belongs to the processes in its cgroup, whoever has given it first."""
+"""Which id and which user the agent gives to the job of a process on its socket."""
 
 import contextlib
 import json
@@ -14,15 +14,14 @@ from unittest.mock import Mock
 import pytest
 
 from collectors.agent.base.loop import EventLoop
-from collectors.agent.base.slots import ConnectedRank, NodeSlots
+from collectors.agent.base.removed_areas import RemovedAreas
+from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot
 from collectors.agent.jobs import local_socket
-from collectors.agent.jobs.job_owners import JobOwners
 from collectors.agent.jobs.local_socket import Connection, LocalSocketServer
 from collectors.agent.jobs.ranks import RankManager
-from collectors.processes import RankProcess, of_first_user
 from collectors.runtime.pidfd import process_start_ticks
-from collectors.runtime.slurm_jobs import is_guest, slurm_job_of
-from outrider.signals import Signal
+from collectors.runtime.slurm_jobs import slurm_job_of
+from outrider.signals import Signal, own_key
 
 OWNER = 65533
 OTHER = 65534
@@ -46,18 +45,6 @@ def test_only_slurms_own_groups_name_a_job(tmp_path: Path, cgroups: str, job: st
     assert not slurm_job_of(7, tmp_path), "the agent runs in that job too"
 
 
-def test_only_an_id_that_slurm_can_give_to_another_job_makes_a_guest() -> None:
-    ids = ["42", "42.task3", "41", "41.task3", "run-7", "1767225600"]
-    assert [launch for launch in ids if is_guest(launch, "42")] == ["41", "41.task3"]
-    assert not is_guest("41", "")
-
-
-def test_a_plain_job_takes_its_key_from_a_guest_that_was_there_first() -> None:
-    guest = RankProcess("j", 0, pid=10, start_ticks=5, user=OTHER, launch="42")
-    own = RankProcess("j", 0, pid=20, start_ticks=9, user=OWNER, launch="42")
-    assert of_first_user([guest, own], {guest.root}, {"j@42": [OTHER]}, {own.root}) == [own]
-
-
 class Node:
     """An agent's socket and ranks, whose clients have any user and Slurm job."""
 
@@ -65,7 +52,6 @@ class Node:
         self.loop = EventLoop(pytest.fail)
         resources.callback(self.loop.close)
         self.signals: list[Signal] = []
-        self.owners = JobOwners("b", self.loop.clock.monotonic)
         self.table = NodeSlots(folder, "b")
         resources.callback(lambda: [self.table.drop(slot) for slot in self.table])
         ranks = RankManager(
@@ -78,7 +64,6 @@ class Node:
             launchers=int,
             partner=Mock(partners=1, resolve=str),
             on_change=Mock(),
-            owners=self.owners,
         )
         self.server = LocalSocketServer(self.loop, folder / "s", "n1", (), ranks)
         resources.callback(self.server.close)
@@ -114,22 +99,30 @@ def as_launcher(**launch: str) -> list[dict[str, Any]]:
 @pytest.mark.parametrize("first", [as_rank, as_launcher])
 @pytest.mark.parametrize("second", [as_rank, as_launcher])
 @pytest.mark.parametrize("elsewhere", ["41", ""])
-def test_a_job_takes_its_key_from_any_process_outside_it(node: Node, first, second, elsewhere):
-    assert node.send(OTHER, elsewhere, *first(launch="42"))
-    assert node.owners.is_guest("j@42") is bool(elsewhere)
-    assert node.send(OWNER, "42", *second(launch="42")) and not node.owners.is_guest("j@42")
-    assert not node.send(OTHER, elsewhere, *first(launch="42"))
-    assert OTHER not in {slot.rank.uid for slot in node.table}
+@pytest.mark.parametrize("given", ["42", f"42.user-{OWNER}"])
+def test_who_gives_an_id_first_keeps_no_other_user_from_it(node, first, second, elsewhere, given):
+    assert node.send(OTHER, elsewhere, *first(launch=given))
+    assert node.send(OWNER, "", *second(launch="42"))
+    slots = [slot.rank.job_key for slot in node.table]
+    assert sorted({*slots, *map(own_key, node.signals)}) == [
+        f"j@42.user-{OWNER}",
+        f"j@42.user-{OTHER}",
+    ]
 
 
-def test_a_member_does_not_take_the_key_from_another_member(node: Node) -> None:
-    assert node.send(OWNER, "42", *as_rank()) and not node.send(OTHER, "42", *as_rank())
+def test_a_slot_with_an_earlier_releases_file_names_is_adopted(tmp_path: Path) -> None:
+    rank = ConnectedRank(job="j", slot=0, rank=0, launch="42", uid=OWNER, boot="b")
+    earlier = Slot(tmp_path, rank, RemovedAreas(), "j@42.0.1")
+    earlier.create()
+    (slot,) = NodeSlots(tmp_path, "b").adopt()
+    assert (slot.copy, slot.rank.job_key) == (earlier.copy, f"j@42.user-{OWNER}")
+    slot.remove()
+    earlier.remove()
 
 
 @pytest.mark.parametrize("lines", [as_rank, as_launcher])
 def test_a_job_without_an_id_gets_slurms_and_leaves_its_name_free(node: Node, lines) -> None:
     assert node.send(OTHER, "41", *lines()) and node.send(OWNER, "42", *lines())
-    assert node.owners.refresh() == {"j@41": [OTHER], "j@42": [OWNER]}
     launches = [slot.rank.launch for slot in node.table]
     assert (launches or [signal.data["launch"] for signal in node.signals]) == ["41", "42"]
 

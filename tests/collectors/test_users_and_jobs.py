@@ -18,24 +18,16 @@ from collectors.agent.base.slots import ConnectedRank, NodeSlots
 from collectors.agent.base.state import set_aside_foreign
 from collectors.agent.jobs.local_socket import LocalSocketServer
 from collectors.agent.jobs.lost_ranks import LostRankWriter
-from collectors.agent.jobs.ranks import RankManager
-from collectors.processes import RANKS_MAX, ProcessInfo, RankProcess, of_first_user, select_ranks
+from collectors.processes import RANKS_MAX, ProcessInfo, RankProcess, within_quota
+from collectors.runtime.process_tree import ProcessTree
 from outrider.base.system.clock import ManualClock
 from outrider.config.agent import AgentSection
 from outrider.launcher.agent_link import AgentLink
 from outrider.protocol.wire import Order
-from outrider.signals import Signal
 from testbed.fake_witness import AgentClient
 
 OTHER = 65534
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
-
-
-def test_a_process_that_another_user_starts_under_a_jobs_name_is_no_rank() -> None:
-    own = [RankProcess("j", rank, pid=10 + rank, start_ticks=5, user=1000) for rank in (0, 1)]
-    forged = [RankProcess("j", rank, pid=50 + rank, start_ticks=9, user=1001) for rank in range(9)]
-    other = [RankProcess("k", 0, pid=99, start_ticks=9, user=1001)]
-    assert of_first_user([*forged, *own, *other]) == [*own, *other]
 
 
 @pytest.mark.parametrize("given", [{}, {"OUTRIDER_LAUNCH": "user-61001"}])
@@ -44,40 +36,29 @@ def test_plain_jobs_of_two_users_share_a_name(given: dict[str, str], user: int) 
     environment = {"OUTRIDER_JOB": "train", "RANK": "0"}
     first = ProcessInfo(10, 1, 5, "python", environment | given, user=user)
     second = ProcessInfo(20, 1, 9, "python", environment, user=61001)
-    keys = [rank.job_key for rank in select_ranks([first, second])]
+    keys = [rank.job_key for rank in ProcessTree([first, second]).ranks]
     assert keys == [f"train@user-{user}", "train@user-61001"]
 
 
-def test_an_old_process_that_takes_a_running_jobs_key_is_no_rank() -> None:
-    """A process keeps its start time when it runs another program."""
+@pytest.mark.parametrize("given", ["7", "7.user-1000"])
+@pytest.mark.parametrize("known", [{10}, {20}])
+def test_plain_jobs_of_two_users_share_a_name_and_an_id(given: str, known: set[int]) -> None:
     environment = {"OUTRIDER_JOB": "j", "OUTRIDER_LAUNCH": "7", "RANK": "0"}
     own = ProcessInfo(20, 1, 500, "python", environment, user=1000)
-    forged = ProcessInfo(10, 1, 5, "python", environment, user=1001)
-    assert [process.pid for process in select_ranks([forged, own], known={20})] == [20]
+    other = ProcessInfo(10, 1, 5, "python", environment | {"OUTRIDER_LAUNCH": given}, user=1001)
+    keys = [rank.job_key for rank in ProcessTree([other, own], known).ranks]
+    assert keys == ["j@7.user-1001", "j@7.user-1000"]
 
 
-@pytest.mark.parametrize(("parent", "selected"), [(1, 10), (10, 20)])
+@pytest.mark.parametrize(("parent", "selected"), [(1, [10, 20]), (10, [20])])
 def test_another_users_torchrun_workers_replace_only_their_ancestors(
-    parent: int, selected: int
+    parent: int, selected: list[int]
 ) -> None:
     slurm = {"SLURM_JOB_ID": "42", "SLURM_PROCID": "0"}
     task = ProcessInfo(10, 1, 5, "python", slurm, user=1000)
     torchrun = slurm | {"RANK": "0", "TORCHELASTIC_RUN_ID": "x"}
     worker = ProcessInfo(20, parent, 9, "python", torchrun, user=1001)
-    assert [process.pid for process in select_ranks([task, worker])] == [selected]
-
-
-def test_a_process_with_the_name_of_a_failed_job_gives_no_right_to_it(tmp_path: Path) -> None:
-    table = NodeSlots(tmp_path, "b")
-    table.assign(ConnectedRank(job="j", slot=0, rank=0, uid=1000), lambda *_: None)
-    (slot,) = table
-    slot.ended = True
-    others: dict[str, Any] = dict.fromkeys(("emit", "launchers", "partner", "on_change"))
-    loop = Mock(clock=ManualClock(0.0))
-    ranks = RankManager(loop=loop, node="n1", boot="b", table=table, step_seconds=0.0, **others)
-    ranks.on_collector_signal(Signal(t=0.0, kind="job", node="n1", job="j", data={"user": OTHER}))
-    assert ranks.may_use_job("j", 1000) and not ranks.may_use_job("j", OTHER)
-    table.drop(slot)
+    assert [process.pid for process in ProcessTree([task, worker]).ranks] == selected
 
 
 def test_the_lines_of_one_user_do_not_delay_heartbeats(tmp_path: Path) -> None:
@@ -199,4 +180,4 @@ def test_a_folder_that_a_user_made_first_does_not_keep_the_agent_from_starting()
 def test_the_many_processes_of_one_user_hide_no_rank_of_another() -> None:
     many = [RankProcess("a", rank, pid=100 + rank, start_ticks=5, user=1001) for rank in range(999)]
     own = [RankProcess("z", rank, pid=10 + rank, start_ticks=9, user=1000) for rank in range(8)]
-    assert of_first_user([*many, *own]) == [*many[: RANKS_MAX - len(own)], *own]
+    assert within_quota([*many, *own]) == [*many[: RANKS_MAX - len(own)], *own]

@@ -3,7 +3,6 @@
 import re
 from pathlib import Path
 
-from collectors.agent.jobs import job_owners
 from detectors.core.leader import council_state
 from detectors.ledger import etcd_replica, statements
 from detectors.witness.history import files as history_files
@@ -70,7 +69,6 @@ NUMBERS = {
     "the JSON of": {check_nodes_output.JSON_FORMAT, check_resume_report._JSON_FORMAT},
     "in a copy area, how often": {number_of(area._TERMS_MAGIC)},
     "in a copy area, the partner": {number_of(area._REFUSAL_MAGIC)},
-    "an agent's `owners.json`": {job_owners.FORMAT},
 }
 
 

@@ -76,6 +76,9 @@ def test_deeply_nested_files_do_not_crash_their_readers(tmp_path: Path) -> None:
 class Unused:
     """An agent that must not be called."""
 
+    def launcher_uid(self, pid: int) -> None:
+        return None
+
     def __getattr__(self, name: str) -> Any:
         raise AssertionError(name)
 

@@ -57,6 +57,14 @@ def test_a_clock_that_runs_ahead_makes_no_signal_of_the_future() -> None:
     assert signals[0].data["observed_s"] == 100.0
 
 
+def test_a_node_that_invents_boots_does_not_displace_another() -> None:
+    intake = SignalIntake(2)
+    intake.decode(batch(1), 100.0, 50.0, "b1", "n1")
+    for boot in map(str, range(99)):
+        intake.decode(batch(1, boot=boot), 100.0, 50.0, boot, "n2")
+    assert intake.decode(batch(1), 100.0, 50.0, "b1", "n1")[0] == []
+
+
 def test_remembers_a_limited_number_of_senders() -> None:
     intake = SignalIntake(2)
     for boot in ("a", "b", "c"):

@@ -1,12 +1,8 @@
 """Jobs that share a name: in commands, in the ledger, and on a node."""
 
-import json
-import os
-
 import pytest
 
 from alerts.schedulers.kube_identity import are_of_another_launch
-from collectors.agent.jobs.job_owners import JobOwners
 from detectors.core.leader.scheduler_view import aliases_of
 from detectors.ledger.views import JobStatus, SiteStatus
 from detectors.witness.api.operators import Refusal, find_job
@@ -58,18 +54,3 @@ def test_no_scheduler_takes_a_users_id_for_one_of_its_own():
     assert are_of_another_launch([pod], "run-7") and not are_of_another_launch([pod], "user-7")
     assert aliases_of("user-7", "team", "llm") == {"team/llm"}
     assert not launch_of({"OUTRIDER_LAUNCH": "user-7"}), "a restart would claim its folder by it"
-
-
-def test_each_id_has_its_own_owner_on_a_node(tmp_path):
-    owners = JobOwners("boot", lambda: 0.0, tmp_path / "owners.json")
-    owners.add("llm@7", 1000, os.getpid(), is_rank=True)
-    restarted = JobOwners("boot", lambda: 0.0, tmp_path / "owners.json")
-    assert [restarted.users(job) for job in ("llm@7", "llm@8", "llm")] == [[1000], [], []]
-
-
-@pytest.mark.parametrize("number", [1, 2, 3])
-def test_owners_of_earlier_formats_keep_their_jobs(tmp_path, number):
-    stored = {"format": number, "boot": "boot", "jobs": {"llm": {"users": [1000], "seen_t": 0}}}
-    (tmp_path / "owners.json").write_text(json.dumps(stored))
-    owners = JobOwners("boot", lambda: 0.0, tmp_path / "owners.json")
-    assert owners.refresh() == {"llm@user-1000": [1000]}

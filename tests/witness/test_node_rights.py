@@ -12,7 +12,7 @@ from detectors.witness.intake.node_rights import (
     NodeRights,
 )
 from outrider.model.fleet import Job
-from outrider.signals import Signal
+from outrider.signals import Signal, reported_key
 
 TRAINING = Job(job="j", slots=(("n1", 0), ("n1", 1), ("n2", 0), ("n3", 0)))
 
@@ -219,13 +219,14 @@ def test_newer_description_does_not_wait_for_a_node_that_only_the_older_one_name
         assert len(list(rights.admit("n1", report, 0.0))) == admitted
 
 
-@pytest.mark.parametrize(("user", "joins"), [(1000, True), (0, True), (None, True), (666, False)])
+@pytest.mark.parametrize(("user", "joins"), [(1000, True), (None, True), (0, False), (666, False)])
 def test_a_job_grows_by_a_node_of_its_user_once_a_member_has_room(
     user: int | None, joins: bool
 ) -> None:
     site = Site(TRAINING)
     site.send("n1", membership(0, 1, world=4, user=1000))
-    assert site.send("n4", membership(4, world=5, user=user)) == []
+    early = site.send("n4", membership(4, world=5, user=user))
+    assert [f"user-{user}" in reported_key(signal) for signal in early] == [True] * (not joins)
     admitted = site.send("n1", membership(0, 1, world=5, user=1000))
     assert ("n4" in [admitted_signal.node for admitted_signal in admitted]) == joins
 
@@ -330,24 +331,3 @@ def test_the_users_of_a_full_node_get_equal_shares_of_its_jobs() -> None:
         return sum(bool(site.send("n1", report)) for report in reports)
 
     assert (admitted(1000), admitted(1001)) == (JOBS_OF_NODE_MAX, JOBS_OF_NODE_MAX // 2)
-
-
-def as_guest(signal: Signal) -> Signal:
-    return msgspec.structs.replace(signal, data=signal.data | {"is_guest": True})
-
-
-@pytest.mark.parametrize("node", ["n1", "n2"])
-def test_a_guest_cannot_begin_a_job_nor_leave_reports_for_it(node: str) -> None:
-    site = Site()
-    assert site.send(node, as_guest(membership(0, world=1, attempt=99, user=1001))) == []
-    assert site.send(node, about("process_exit", job="j", rank=0, value=1)) == []
-    own = about("job", job="j", value=1, data={"slots": [["n1", 0]], "user": 1000})
-    admitted = site.send("n1", own) + site.wait(REPORT_SECONDS + 1)
-    assert [(signal.kind, signal.value) for signal in admitted] == [("job", 1)]
-
-
-def test_a_guest_joins_a_job_that_its_user_has_elsewhere() -> None:
-    site = Site()
-    site.send("n2", as_guest(membership(1, world=2, user=1000)))
-    admitted = site.send("n1", membership(0, world=2, user=1000))
-    assert [signal.node for signal in admitted] == ["n1", "n2"]

@@ -17,13 +17,18 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from detectors.ledger.protocol import AuditRecord, Commit
+from detectors.witness.api import teams
 from detectors.witness.api.teams import JobScope
 from detectors.witness.service import Witness
+from detectors.witness.status.recent_state import RecentState
 from drills.harness.settings import free_members, make_secrets, watch_settings
+from outrider.base.system.clock import ManualClock
 from outrider.config.console import ConsoleSection
 from outrider.config.security import SecuritySection, Team, write_secret
 from outrider.config.site import read_config
+from outrider.model.fleet import Fleet
 from outrider.protocol import credentials
+from outrider.signals import Signal
 from testbed.stored_incidents import incident_write
 
 REQUESTS = int(os.environ.get("OUTRIDER_HOSTILE_REQUESTS", "3000"))
@@ -217,6 +222,21 @@ def test_a_pod_with_the_label_of_another_namespaces_job_gives_no_rights() -> Non
     pods = {"own": {"vision"}, "foreign": {"speech"}, "claimed": {"speech", "vision"}}
     scope = JobScope((Team(name="vision", namespaces=("vision",)),), pods)
     assert [job for job in (*pods, "unknown") if scope.has_job(job)] == ["own"]
+
+
+async def test_a_pod_with_the_name_of_a_slurm_job_gives_no_rights(monkeypatch) -> None:
+    recent = RecentState(Fleet(), ManualClock(0.0))
+    for job, owner in (("own", {}), ("llm", {"partition": "gpu"})):
+        data = {"slots": [["n1", 0]], "owner": owner}
+        recent.on_signal(Signal(t=0.0, kind="job", node="n1", job=job, value=1, data=data))
+    monkeypatch.setattr(teams, "_list_jobs", lambda _: {("own", "vision"), ("llm", "vision")})
+    monkeypatch.setattr(teams, "LIST_SECONDS", 0.0)
+    scope = JobScope((Team(name="vision", namespaces=("vision",)),), known := {})
+    following = asyncio.create_task(teams.follow_namespaces(known, (), recent.slurm_names))
+    while not known:
+        await asyncio.sleep(0)
+    following.cancel()
+    assert [job for job in ("own", "llm") if scope.has_job(job)] == ["own"]
 
 
 async def test_a_credential_is_derived_for_the_first_request_only(

@@ -1,36 +1,59 @@
-"""A user who names another's job on a node where it has no rank."""
+"""Two users give one name and id: a witness watches two jobs, whoever comes first."""
+
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
+from test_summaries_fast_path import make_witness
 
-from detectors.witness.intake.node_rights import REPORT_SECONDS, NodeRights
-from outrider.model.fleet import Job
-from outrider.signals import Signal
+from alerts.webhook_schema import for_receiver
+from detectors.witness.service import Witness
+from outrider.base.system.clock import ManualClock
+from outrider.model.job_keys import job_id_of, own_id
+from outrider.protocol.step_summaries import summarize
+from outrider.protocol.wire import Order
+from outrider.signals import Signal, reported_key
 
 OTHER = 1001
 
 
 class Site:
-    """Job `j` runs on n1 and n2. `own_credentials`: else all agents share one token."""
+    """A witness. `own_credentials`: else all agents share one token."""
 
-    def __init__(self, owner: int, *, own_credentials: bool) -> None:
-        self.is_over = False
+    def __init__(self, witness: Witness, *, own_credentials: bool) -> None:
+        self.witness = witness
+        self.heard: list[Signal] = []
+        witness.engine.listeners.append(self.heard.append)
         self._own_credentials = own_credentials
-        jobs = {"j": Job(job="j", slots=(("n1", 0), ("n2", 0)))}
-        self.rights = NodeRights(jobs, lambda _: False, lambda _: self.is_over, lambda _: owner)
-        for node in ("n1", "n2"):
-            assert self.describe(node, owner, "n1", "n2", attempt=1)
 
-    def send(self, node: str, kind: str, source: str, value: int, **fields: object) -> list[Signal]:
-        signal = Signal(t=0.0, kind=kind, node=node, job="j", source=source, value=value, **fields)
-        return list(self.rights.admit(node if self._own_credentials else None, signal, 0.0))
+    def send(self, signal: Signal) -> None:
+        self.witness._judge(signal.node if self._own_credentials else None, signal)
 
-    def describe(self, node: str, user: int, *nodes: str, attempt: int = 2) -> list[Signal]:
-        data = {"slots": [[node, 0] for node in nodes], "user": user}
-        return self.send(node, "job", "launcher", attempt, data=data)
+    def start(self, user: int, *nodes: str, world: int = 0, **data: object) -> None:
+        for rank, node in enumerate(nodes):
+            place = {"members": [[rank, 0]], "world": world or len(nodes), "user": user}
+            self.send(about("job", node, 1, **(place | data)))
 
-    def report_rank(self, node: str, user: int, rank: int) -> list[Signal]:
-        data = {"members": [[rank, 0]], "world": 2, "user": user}
-        return self.send(node, "job", "agent", 2, data=data)
+    def jobs(self) -> dict[str, tuple[int | None, list[str]]]:
+        """Return key -> user and nodes."""
+        engine = self.witness.engine
+        return {
+            key: (engine.user_of(key), [node for node, _ in job.slots])
+            for key, job in engine.jobs.items()
+            if job.job == "llm"
+        }
+
+    def keys_of(self, kind: str) -> set[str]:
+        return {reported_key(signal) for signal in self.heard if signal.kind == kind}
+
+
+def about(kind: str, node: str, value: int, rank: int | None = None, **data: object) -> Signal:
+    data = {"launch": "7", "attempt": 1} | data
+    return Signal(
+        t=100.0, kind=kind, node=node, job="llm", rank=rank, source="agent", value=value, data=data
+    )
 
 
 @pytest.fixture(params=[1000, 0], ids=["of a user", "of root"])
@@ -39,38 +62,76 @@ def owner(request: pytest.FixtureRequest) -> int:
 
 
 @pytest.fixture(params=[True, False], ids=["own credentials", "shared token"])
-def site(request: pytest.FixtureRequest, owner: int) -> Site:
-    return Site(owner, own_credentials=request.param)
+async def site(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Site]:
+    witness = make_witness(tmp_path / "w", ManualClock(100.0))
+    yield Site(witness, own_credentials=request.param)
+    assert not witness.engine.errors
+    await witness.journal.close()
 
 
-def test_exits_and_steps_of_another_user_do_not_count(site: Site) -> None:
-    assert site.send("n7", "process_exit", "agent", 1, rank=0, data={"user": OTHER}) == []
-    assert site.describe("n7", OTHER, "n7") == []
-    assert site.send("n7", "step", "page", 5, rank=0) == []
+@pytest.mark.parametrize("nodes", [["n1"], ["n3"], ["n1", "n2", "n3", "n4"]])
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_each_user_has_a_job(site: Site, owner: int, nodes: list[str], is_first: bool):
+    starts = [(owner, ["n1", "n2"]), (OTHER, nodes)]
+    first, second = starts if is_first else reversed(starts)
+    for user, own_nodes in (first, second):
+        site.start(user, *own_nodes)
+    assert site.jobs() == {"llm@7": first, f"llm@7.user-{second[0]}": second}
+    site.send(about("process_exit", nodes[0], 1, 0, user=OTHER))
+    (step,) = summarize(about("step", nodes[0], 5, rank, user=OTHER) for rank in (0, 1))
+    site.send(step)
+    (key,) = site.keys_of("process_exit")
+    assert site.jobs()[key][0] == OTHER and site.keys_of("step") == {key}
 
 
-@pytest.mark.parametrize("is_over", [False, True])
-def test_another_user_with_more_nodes_cannot_add_those_of_the_job(
-    site: Site, is_over: bool
-) -> None:
-    site.is_over = is_over
-    for node in ("n7", "n8", "n9"):
-        assert site.describe(node, OTHER, "n1", "n2", "n7", "n8", "n9") == []
-    assert list(site.rights.advance(REPORT_SECONDS / 2)) == []
+async def test_another_user_gets_no_vacant_rank(site: Site, owner: int) -> None:
+    site.start(owner, "n1", world=2)
+    site.send(about("job", "n3", 1, members=[[1, 0]], world=2, user=OTHER))
+    assert not site.jobs()
+    site.start(owner, "n1", "n2")
+    assert site.jobs() == {"llm@7": (owner, ["n1", "n2"])}
 
 
-def test_another_user_gets_no_vacant_rank(site: Site, owner: int) -> None:
-    assert site.report_rank("n1", owner, 0)
-    assert site.report_rank("n7", OTHER, 1) == []
-    assert site.report_rank("n8", owner, 1)
+async def test_a_job_that_never_gets_all_its_ranks_hides_none(site: Site, owner: int) -> None:
+    site.start(OTHER, "n1", world=9, attempt=99)
+    site.start(owner, "n1", "n2")
+    assert site.jobs() == {f"llm@7.user-{owner}": (owner, ["n1", "n2"])}
 
 
-def test_another_user_on_the_chosen_spare_does_not_describe_the_job(site: Site, owner: int) -> None:
-    site.rights.assigned = {"j": {"n7"}}
-    assert site.describe("n7", OTHER, "n1", "n7") == []
-    assert site.describe("n7", owner, "n1", "n7")
+async def test_only_a_witness_adds_a_user_to_an_id(site: Site, owner: int) -> None:
+    site.start(owner, "n1", "n2")
+    site.start(OTHER, "n3", launch=f"7.user-{owner}")
+    site.send(about("step", "n1", 5, 0, user=owner))
+    assert site.keys_of("step") == {"llm@7"} and f"llm@7.user-{owner}" not in site.jobs()
 
 
-def test_the_name_of_a_job_that_is_over_is_free(site: Site) -> None:
-    site.is_over = True
-    assert site.describe("n7", OTHER, "n7")
+async def test_a_step_without_a_user_is_of_the_job_that_its_node_has_reported(site: Site) -> None:
+    site.start(1000, "n1", "n2")
+    site.start(OTHER, "n3")
+    for node in ("n1", "n3"):
+        site.send(about("step", node, 5, 0))
+    steps = [(signal.node, reported_key(signal)) for signal in site.heard if signal.kind == "step"]
+    assert steps == [("n1", "llm@7"), ("n3", f"llm@7.user-{OTHER}")]
+
+
+async def test_witnesses_that_heard_another_order_agree_on_the_id(site: Site, owner: int) -> None:
+    site.start(owner, "n1")
+    (plain,) = (signal for signal in site.heard if signal.kind == "job")
+    for stored in (replace(plain, data=plain.data | {"launch": f"7.user-{owner}"}), plain):
+        site.witness.engine.restore_job(stored)
+        assert site.jobs() == {f"llm@7.user-{owner}": (owner, ["n1"])}
+
+
+async def test_an_order_names_the_user_of_its_job(site: Site, owner: int) -> None:
+    site.start(owner, "n1")
+    order = Order(number=1, id="o", order="stop", job="llm", launch="7")
+    assert json.loads(site.witness.order_board._encode(order))["user"] == owner
+
+
+def test_schedulers_and_receivers_get_the_id_that_they_gave() -> None:
+    launch = own_id("7.task2", 1000)
+    body = for_receiver(json.dumps({"data": {"launch": launch, "user": 1000}}))
+    assert json.loads(body)["data"] == {"launch": "7.task2", "user": 1000}
+    drain = for_receiver(json.dumps({"data": {"job_keys": [f"llm@{launch}", "llm@user-5"]}}))
+    assert json.loads(drain)["data"]["job_keys"] == ["llm@7.task2", "llm@user-5"]
+    assert job_id_of(launch) == job_id_of(own_id("7", 1000)) == "7"

@@ -25,7 +25,7 @@ from collectors.agent.base.removed_areas import RemovedAreas, open_rank_file
 from collectors.runtime.files import list_folder, replace_file
 from outrider.base.system.host_memory import free_bytes
 from outrider.base.system.linux import fix_size, has_fixed_size, memory_file
-from outrider.model.job_keys import job_key
+from outrider.model.job_keys import job_key, own_id
 from outrider.protocol import area, cells, progress_page
 from outrider.protocol.copy_budget import (
     MemoryUse,
@@ -123,6 +123,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         pid, uid, gid: from the kernel.
+        launcher_uid: the user of the `outrider run` that has started it, if that is another.
         start_ticks: when the process started, in clock ticks since boot.
         open_gpus: the device files of GPUs that it had open at its `hello`; None: unknown.
         shared_folders: those that the rank can write to and that are the same for the agent.
@@ -158,17 +159,27 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = 0
     uid: int = 0
     gid: int = 0
+    launcher_uid: int | None = None
     boot: str = ""
     start_ticks: int = msgspec.field(default=0, name="born")
     open_gpus: tuple[str, ...] | None = None
 
     @property
     def key(self) -> tuple[str, str, int]:
-        return (self.job, self.launch, self.slot)
+        return (self.job, self.job_id, self.slot)
+
+    @property
+    def job_user(self) -> int:
+        return self.uid if self.launcher_uid is None else self.launcher_uid
+
+    @property
+    def job_id(self) -> str:
+        """Its job's id on this node, which no other user can give; empty: it is unknown."""
+        return self.launch and own_id(self.launch, self.job_user)
 
     @property
     def job_key(self) -> str:
-        return job_key(self.job, self.launch)
+        return job_key(self.job, self.job_id)
 
     @property
     def job_at_partner(self) -> str:
@@ -183,7 +194,8 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_of(self, job: str | None, launch: str | None) -> bool:
         """Return whether an order for a job's name and id means this rank; None: any."""
-        return job in (None, self.job) and (not launch or self.launch in ("", launch))
+        ids = (self.launch, self.job_id)
+        return job in (None, self.job) and (not launch or launch in ids or not self.launch)
 
 
 def of_newest_start(ranks: Collection[ConnectedRank]) -> set[ConnectedRank]:
@@ -259,9 +271,11 @@ class Slot:
         progress: a link to the progress page, for programs of the agent's own user.
     """
 
-    def __init__(self, folder: Path, rank: ConnectedRank, removed: RemovedAreas) -> None:
-        launch = f"@{quote(rank.launch, safe='')}" if rank.launch else ""
-        base = f"{quote(rank.job, safe='')}{launch}.{rank.slot}.{rank.attempt}"
+    def __init__(
+        self, folder: Path, rank: ConnectedRank, removed: RemovedAreas, base: str = ""
+    ) -> None:
+        launch = f"@{quote(rank.job_id, safe='')}" if rank.launch else ""
+        base = base or f"{quote(rank.job, safe='')}{launch}.{rank.slot}.{rank.attempt}"
         self.rank = rank
         self.progress = folder / f"{base}.progress"
         self.copy = folder / f"{base}.copy"
@@ -648,7 +662,7 @@ class NodeSlots:
             if (
                 (slot.ended or slot.is_of_process(rank))
                 and same_slot
-                and slot.rank.launch != rank.launch
+                and slot.rank.job_id != rank.job_id
                 and slot.rank.uid == rank.uid
             ):
                 self.drop(slot)  # of an earlier submission, or stored without an id
@@ -756,8 +770,8 @@ class NodeSlots:
     def _adopt_one(self, meta: Path) -> Slot | None:
         try:
             rank = msgspec.json.decode(meta.read_bytes(), type=ConnectedRank)
-            slot = Slot(self._folder, rank, self.removed)
-            if rank.boot != self._boot or slot.meta != meta:
+            slot = Slot(self._folder, rank, self.removed, meta.stem)
+            if rank.boot != self._boot:
                 return None
             slot.open(adopted=True)
         except (OSError, ValueError, *UNREADABLE):

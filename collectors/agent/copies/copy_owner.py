@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot
 from collectors.agent.copies.partner import PartnerCopies
-from outrider.model.job_keys import job_key, may_be_same
+from outrider.model.job_keys import addresses, job_key
 from outrider.protocol.area import WhyGone
 
 #: Jobs of which it is remembered why their copies are gone.
@@ -79,7 +79,7 @@ class _Attempt(NamedTuple):
 
     @classmethod
     def of(cls, rank: ConnectedRank) -> _Attempt:
-        return cls(rank.job, rank.launch, rank.base or rank.attempt, rank.uid)
+        return cls(rank.job, rank.job_id, rank.base or rank.attempt, rank.uid)
 
 
 @dataclass(slots=True)
@@ -119,7 +119,7 @@ class CopyOwner:
         self._has_process = has_process
         self._being_written = being_written
         self._active_t: dict[_Attempt, float] = {}
-        self._gone: dict[str, tuple[_Attempt, WhyGone]] = {}
+        self._gone: dict[tuple[str, int], tuple[_Attempt, WhyGone]] = {}
 
     def free_unneeded(self) -> None:
         """Free what no job needs, and what has left the node if memory is short."""
@@ -155,17 +155,14 @@ class CopyOwner:
         """Keep a job's copies up to this attempt from its later ones, by the site's order."""
         self._table.disown(job, attempt, launch)
         for held_attempt, copies in self._held().items():
-            if (
-                may_be_same(held_attempt.key, job_key(job, launch))
-                and held_attempt.number <= attempt
-            ):
+            if addresses(job_key(job, launch), held_attempt.key) and held_attempt.number <= attempt:
                 self._free(_Copies(for_partner=copies.for_partner))
-                if copies.slots and launch in (None, held_attempt.launch):
+                if copies.slots and (held_attempt.launch or not launch):
                     self._remember(held_attempt, "discarded")
 
     def why_gone(self, rank: ConnectedRank) -> WhyGone | None:
         """Return why the copies from which a starting rank would resume are gone, if they are."""
-        if (known := self._gone.get(rank.job)) is None:
+        if (known := self._gone.get((rank.job, rank.uid))) is None:
             return None
         earlier, why = known
         own = _Attempt.of(rank)
@@ -176,7 +173,7 @@ class CopyOwner:
         slot.has_trained = True
         slot.release_previous()
         if self.why_gone(slot.rank):
-            del self._gone[slot.rank.job]
+            del self._gone[slot.rank.job, slot.rank.uid]
 
     def note_snapshot(
         self, rank: ConnectedRank, state: object, cause: object, step: object
@@ -235,8 +232,8 @@ class CopyOwner:
         self._free(copies)
 
     def _remember(self, attempt: _Attempt, why: WhyGone) -> None:
-        self._gone.pop(attempt.job, None)
-        self._gone[attempt.job] = attempt, why
+        self._gone.pop((attempt.job, attempt.uid), None)
+        self._gone[attempt.job, attempt.uid] = attempt, why
         if len(self._gone) > JOBS_REMEMBERED:
             del self._gone[next(iter(self._gone))]
 

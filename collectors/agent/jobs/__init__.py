@@ -1,1 +1,1 @@
-"""The jobs on this node: connections of ranks and launchers, their owners and their signals."""
+"""The jobs on this node: connections of ranks and launchers, and their signals."""

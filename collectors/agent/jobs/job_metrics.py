@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 
 from collectors.agent.base.metrics import MetricFamily, metric_family
+from outrider.model.job_keys import job_key
 from outrider.signals import PHASES, Signal, SignalData, as_metric_value
 
 #: Jobs kept; a node runs a few at a time.
@@ -80,8 +81,6 @@ class JobMetrics:
     def __init__(self, node: str, clock: Callable[[], float]) -> None:
         self._node = node
         self._clock = clock
-        #: Returns the user of a job whose signal names none.
-        self.user_of: Callable[[str], int | None] = lambda job: None
         self._jobs: dict[str, _Job] = {}
         self._lock = threading.Lock()
 
@@ -119,12 +118,15 @@ class JobMetrics:
         return [metric_family(metric, found) for metric, found in samples.items()]
 
     def _job(self, name: str, user: int | None) -> _Job:
+        own = job_key(name, f"user-{user}")  # the label of a second user's job of that name
+        if own in self._jobs or (name in self._jobs and user not in (None, self._jobs[name].user)):
+            name = own
         if name not in self._jobs:
             if len(self._jobs) >= JOBS_MAX:  # the user with most jobs loses the oldest
                 counts = Counter(job.user for job in self._jobs.values())
                 rank = {key: (-counts[job.user], job.updated_at) for key, job in self._jobs.items()}
                 del self._jobs[min(rank, key=rank.__getitem__)]
-            self._jobs[name] = _Job(self.user_of(name) if user is None else user)
+            self._jobs[name] = _Job(user)
         return self._jobs[name]
 
 

@@ -5,8 +5,8 @@ from typing import Final
 import msgspec
 
 from outrider.base.redaction import redact
-from outrider.model.job_keys import may_be_same
-from outrider.signals import Signal, reported_key
+from outrider.model.job_keys import addresses
+from outrider.signals import Signal, own_key
 
 #: Keys of a signal's data with free text. Rules and orders need the others unchanged.
 TEXT_KEYS: Final = frozenset({"error", "reason", "detail"})
@@ -40,12 +40,12 @@ class JobSecrets:
         keys = [key for key in TEXT_KEYS if isinstance(signal.data.get(key), str)]
         if not keys and not signal.text:
             return signal
-        about = reported_key(signal)
+        about = own_key(signal)
         values = {
             value
             for (job, _), (secrets, _) in self._ranks.items()
             # The name of a log file need not have that of its job.
-            if (may_be_same(job, about) if about else signal.source == "logs")
+            if (addresses(about, job) if about else signal.source == "logs")
             for value in secrets
         }
         data = signal.data | {key: redact(signal.data[key], values) for key in keys}

@@ -2,7 +2,7 @@
 
 The messages are defined in `outrider.protocol.local_socket`. Peer credentials are checked. A client
 can only disturb its own connection: the length of lines, the rate of events and the kinds of
-signals are limited.
+signals are limited, and all that it sends is about jobs of its own user.
 """
 
 import contextlib
@@ -19,12 +19,12 @@ import msgspec
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank
 from collectors.agent.jobs.allowed_users import AllowedUsers
-from collectors.runtime.pidfd import process_start_ticks, process_state
+from collectors.runtime.pidfd import process_parent, process_start_ticks, process_state
 from collectors.runtime.slurm_jobs import slurm_job_of
 from outrider.base.errors import InputError
 from outrider.base.system.nesting import check_depth, load_json
 from outrider.base.token_bucket import TokenBucket
-from outrider.model.job_keys import id_for_user, job_key, may_be_same
+from outrider.model.job_keys import addresses, id_for_user, job_key, own_id
 from outrider.model.timeout_order import SiteTimeouts
 from outrider.protocol.local_socket import launcher as launcher_messages
 from outrider.protocol.local_socket import rank as rank_messages
@@ -70,6 +70,8 @@ JOB_NAME_SECONDS = 600.0
 #: What is read of a process's table of mounts, and how many folders of it are kept.
 MOUNTS_BYTES_MAX = 1 << 19
 SHARED_FOLDERS_MAX = 128
+#: Parents among which a rank's launcher is looked for.
+ANCESTORS_MAX = 16
 #: What is kept of one stack.
 STACK_LINES_MAX = 110
 STACK_LINE_BYTES_MAX = 4000
@@ -79,7 +81,7 @@ RANK_KINDS = frozenset(
     kind for kind, layer in KINDS.items() if layer in ("communication", "application")
 )
 
-type _AboutJob = ConnectedRank | LauncherHello | ExitReport | RestartReport | JobDescription
+type _AboutJob = ConnectedRank | ExitReport | RestartReport | JobDescription
 
 _MOUNT_DEPTH_MAX = 16
 _OCTAL = re.compile(r"\\([0-7]{3})")
@@ -97,9 +99,7 @@ def decode_line(line: bytes) -> ClientLine:
 class ConnectionHandler(Protocol):
     """Receives the messages of all connections."""
 
-    def may_use_job(self, job: str, uid: int, pid: int) -> bool: ...
-
-    def claim_job(self, job: str, uid: int, pid: int, slurm_job: str) -> bool: ...
+    def launcher_uid(self, pid: int) -> int | None: ...
 
     def former_rank(self, job: str, uid: int) -> int | None: ...
 
@@ -218,6 +218,7 @@ class Connection:
         self.rank: ConnectedRank | None = None
         self.role = ""
         self.job = ""  # the key of a launcher's
+        self.awaited_job = ""  # the same from its `hello`, also on a spare
         self.resumes: bool | None = None  # as that launcher has described it
         #: What a connection for stacks has sent since the last request.
         self.stack_lines: list[str] = []
@@ -228,6 +229,8 @@ class Connection:
         # Now, and not at the `hello`: a client could wait until another process has its pid.
         self._shared_folders = shared_folders(self.pid)
         self._slurm_job = slurm_job_of(self.pid)
+        self.start_ticks = process_start_ticks(self.pid)
+        self._launcher_uid = server.launcher_uid(self.pid, self.uid)
 
     def reply(self, line: bytes, descriptors: Sequence[int] = ()) -> None:
         """Send one line. Disconnects a client that does not read: replies are short and few."""
@@ -315,7 +318,12 @@ class Connection:
         rank = self._checked(msgspec.convert(rank_messages.sent_fields(hello), ConnectedRank))
         self.role = "rank"
         self.rank = msgspec.structs.replace(
-            rank, shared_folders=self._shared_folders, pid=self.pid, uid=self.uid, gid=self.gid
+            rank,
+            shared_folders=self._shared_folders,
+            pid=self.pid,
+            uid=self.uid,
+            gid=self.gid,
+            launcher_uid=self._launcher_uid,
         )
         self._server.handler.on_rank_hello(self.rank, self)
 
@@ -331,7 +339,8 @@ class Connection:
                 pid=self.pid,
                 uid=self.uid,
                 gid=self.gid,
-                start_ticks=process_start_ticks(self.pid),
+                launcher_uid=self._launcher_uid,
+                start_ticks=self.start_ticks,
             )
             self.rank = self._checked(rank)
         self.role = "stack"
@@ -350,9 +359,8 @@ class Connection:
             broken=server.is_broken,
         )
         if hello.job:
-            # Claim the job now, also on a spare. If another user has it, later lines are refused.
-            with contextlib.suppress(ValueError):
-                self._checked(hello)
+            launch = own_id(hello.launch or self._slurm_job, self.uid)
+            self.awaited_job = job_key(hello.job[:NAME_CHARS_MAX], launch)
             answer.former_rank = server.handler.former_rank(hello.job, self.uid)
         if hello.job and server.timeouts is not None:
             answer.timeouts = server.timeouts(hello.job, self.uid, hello.owner)
@@ -370,8 +378,6 @@ class Connection:
             case ("rank", ClientLine(event=RankEvent() as event)) if self.rank is not None:
                 if event.kind not in RANK_KINDS:
                     raise ValueError(f"a rank cannot send {event.kind!r}")
-                # Another user's job of this name may have started since the `hello`.
-                self._checked(self.rank)
                 if self._within_rate(self._rate, self._limits.ranks):
                     handler.on_rank_event(self.rank, event)
             case ("launcher", ClientLine(exit=ExitReport() as report)):
@@ -387,7 +393,7 @@ class Connection:
                     handler.on_preflight(preflight, self.uid)
             case ("launcher", ClientLine(job=JobDescription() as job)):
                 job = self._checked(job)
-                self.job = job_key(job.job, job.launch)
+                self.job = job_key(job.job, own_id(job.launch or "", self.uid))
                 self.resumes = None if job.resumes is msgspec.UNSET else job.resumes
                 if self._within_rate(self._limits.launchers):
                     handler.on_job_description(job, self.uid)
@@ -401,17 +407,7 @@ class Connection:
         job = message.job
         if len(job) > NAME_CHARS_MAX:
             raise ValueError(f"a job's name has at most {NAME_CHARS_MAX} characters")
-        key = job_key(job, launch)
-        self._limits.use_name(key, self._server.loop.clock.monotonic())
-        # Root in a container is a user like any other.
-        owns_node = self.uid in (0, os.getuid()) and "/" in self._shared_folders
-        handler = self._server.handler
-        if self.role == "launcher" or self._slurm_job:
-            is_allowed = handler.claim_job(key, self.uid, self.pid, self._slurm_job)
-        else:  # a rank keeps its job by its slot, which it may not get
-            is_allowed = handler.may_use_job(key, self.uid, self.pid)
-        if not (is_allowed or owns_node):
-            raise ValueError(f"ranks of another user run as job {job!r} on this node")
+        self._limits.use_name(job_key(job, launch), self._server.loop.clock.monotonic())
         return msgspec.structs.replace(message, launch=launch)
 
     def _within_rate(self, *buckets: TokenBucket) -> bool:
@@ -491,6 +487,30 @@ class LocalSocketServer:
         """Return how many clients with that role are connected."""
         return sum(connection.role == role for connection in self._connections)
 
+    def has_launcher(self, job: str) -> bool:
+        """Return whether a launcher of the job with this key is connected."""
+        return any(job in (found.job, found.awaited_job) for found in self._connections)
+
+    def launcher_uid(self, pid: int, uid: int) -> int | None:
+        """Return the user of the launcher above a process, if that is another than its own.
+
+        A rank may give up root and still belong to its launcher's job.
+        """
+        launchers = {
+            found.pid: found
+            for found in self._connections
+            if found.role == "launcher" and found.uid != uid
+        }
+        parent = pid
+        for _ in range(ANCESTORS_MAX if launchers else 0):
+            if (parent := process_parent(parent)) <= 1:  # process 1 adopts the orphans of all users
+                break
+            if (found := launchers.get(parent)) and found.start_ticks == process_start_ticks(
+                parent
+            ):
+                return found.uid
+        return self.handler.launcher_uid(pid)  # its launcher may not have connected again yet
+
     def stack_connections(self) -> list[Connection]:
         """Return the connections on which ranks give their stacks."""
         return [connection for connection in self._connections if connection.role == "stack"]
@@ -498,7 +518,7 @@ class LocalSocketServer:
     def resumes(self, job: str) -> bool | None:
         """Return `JobDescription.resumes` of a job's launcher on this node."""
         launchers = (found for found in self._connections if found.resumes is not None)
-        return next((found.resumes for found in launchers if may_be_same(job, found.job)), None)
+        return next((found.resumes for found in launchers if addresses(job, found.job)), None)
 
     def order_restart(self, order: Order) -> int:
         """Pass a restart order to the launchers of its job on this node; return their number."""
@@ -543,7 +563,7 @@ class LocalSocketServer:
         launchers = [
             connection
             for connection in self._connections
-            if connection.role == "launcher" and (job is None or may_be_same(job, connection.job))
+            if connection.role == "launcher" and (job is None or addresses(job, connection.job))
         ]
         for launcher in launchers:
             launcher.reply(launcher_messages.encode(notice))

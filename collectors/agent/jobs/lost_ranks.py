@@ -25,7 +25,7 @@ from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank, Slot
 from collectors.agent.copies.partner import PartnerCopies
 from outrider.base.system.linux import memory_file, pidfd_open
-from outrider.model.job_keys import job_key, may_be_same
+from outrider.model.job_keys import addresses, job_key
 from outrider.protocol.area import EACH_STEP
 from outrider.protocol.lost_ranks import WRITER_COMMAND, LostRanks, OrderedSnapshot, WrittenSnapshot
 from outrider.protocol.wire import Order
@@ -118,7 +118,7 @@ class LostRankWriter:
 
     def on_snapshot(self, job: str, fence: object, state: object) -> None:
         """Note what a rank reports of a snapshot."""
-        opened = next((known for key, known in self._open.items() if may_be_same(key, job)), None)
+        opened = next((known for key, known in self._open.items() if addresses(key, job)), None)
         if opened is not None and opened.order.fence == fence:
             if state == "committed":
                 self.forget(job)
@@ -128,7 +128,7 @@ class LostRankWriter:
     def forget(self, job: str | None) -> None:
         """Write no more for a job's last order: its ranks may end now."""
         self._open = {
-            key: known for key, known in self._open.items() if not may_be_same(key, job or "")
+            key: known for key, known in self._open.items() if not addresses(key, job or "")
         }
 
     def _write_lost(self, opened: _OpenOrder) -> int:

@@ -18,7 +18,6 @@ from collectors.agent.jobs.local_socket import Connection
 from collectors.agent.jobs.rank_work import TreeCounters, read_trees, use_between
 from collectors.runtime.pidfd import open_pidfd
 from outrider.base.system.linux import pidfd_send_signal
-from outrider.model.job_keys import job_key
 from outrider.protocol.local_socket.rank import StackRequest, encode
 from outrider.signals import Signal, SignalData
 
@@ -66,7 +65,7 @@ class StackSampler:
             for rank in ranks
             if (connection := by_process.get((rank.pid, rank.uid))) is not None
         }
-        if not asked or (job := _key(next(iter(asked)))) in self._asking:
+        if not asked or (job := next(iter(asked)).job_key) in self._asking:
             return
         self._asking.add(job)
         for connection in asked.values():
@@ -113,7 +112,7 @@ class StackSampler:
         from outrider.parsers.dumps.stack_locations import stacks_data  # most agents never need it
 
         first = next(iter(asked))
-        self._asking.discard(_key(first))
+        self._asking.discard(first.job_key)
         data = stacks_data(
             {rank.rank: connection.stack_lines for rank, connection in asked.items()}
         )
@@ -123,12 +122,8 @@ class StackSampler:
         if first.base is None:
             data["attempt"] = first.attempt
         if first.launch:
-            data["launch"] = first.launch
+            data |= {"launch": first.launch, "user": first.job_user}
         now = self._loop.clock.monotonic()
         self._emit(
             Signal(t=now, kind="stacks", node=self._node, job=first.job, source="agent", data=data)
         )
-
-
-def _key(rank: ConnectedRank) -> str:
-    return job_key(rank.job, rank.launch)

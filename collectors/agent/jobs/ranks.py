@@ -19,14 +19,12 @@ from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot, of_newest_start, open_gpus
 from collectors.agent.copies.copy_owner import CopyOwner
 from collectors.agent.copies.partner import PartnerCopies
-from collectors.agent.jobs.job_owners import RESTART_SECONDS, JobOwners
 from collectors.agent.jobs.local_socket import Connection
 from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
-from collectors.runtime.slurm_jobs import is_member
 from collectors.runtime.types import ChangeFilter, LocalRank
-from outrider.model.job_keys import id_of, job_key
+from outrider.model.job_keys import addresses, job_key, own_id
 from outrider.protocol.cells import METRICS, SAVING_COSTS, Command, SideCell, TrainerCell
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.protocol.local_socket.launcher import (
@@ -39,7 +37,7 @@ from outrider.protocol.local_socket.rank import RankAnswer, RankEvent, Rejection
 from outrider.protocol.lost_ranks import WrittenSnapshot
 from outrider.protocol.progress_page import can_name
 from outrider.protocol.wire import Order
-from outrider.signals import Signal, SignalData, is_writing, reported_key
+from outrider.signals import Signal, SignalData, is_writing
 
 #: Shortest time between reports of progress within one phase; they only show that it advances.
 PROGRESS_SECONDS = 1.0
@@ -233,14 +231,15 @@ class MembershipReporter:
             return
         self._running = running
         self._check_at = now + MEMBERSHIP_CHECK_SECONDS
-        jobs: dict[tuple[str, str], list[Slot]] = {}
+        jobs: dict[str, list[Slot]] = {}
         for slot in running:
-            jobs.setdefault((slot.rank.job, slot.rank.launch), []).append(slot)
+            jobs.setdefault(slot.rank.job_key, []).append(slot)
         self._changes.retain(set(jobs))
-        for (job, launch), slots in sorted(jobs.items()):
-            self._report_job(job, launch, slots, now)
+        for key, slots in sorted(jobs.items()):
+            self._report_job(key, slots, now)
 
-    def _report_job(self, job: str, launch: str, slots: list[Slot], now: float) -> None:
+    def _report_job(self, key: str, slots: list[Slot], now: float) -> None:
+        job, launch, user = slots[0].rank.job, slots[0].rank.launch, slots[0].rank.job_user
         attempt = max(slot.rank.attempt for slot in slots)
         ranks = {slot.rank.rank: slot.rank for slot in slots if slot.rank.attempt == attempt}
         world = max(rank.world for rank in ranks.values())
@@ -254,9 +253,8 @@ class MembershipReporter:
             for number, process in sorted(ranks.items())
             if process.gpu_uuid
         ]
-        user = next(iter(ranks.values())).uid
         value = (attempt, base, world, members, uuids, user)
-        if world < 1 or not self._changes.is_due((job, launch), value, now):
+        if world < 1 or not self._changes.is_due(key, value, now):
             return
         data: SignalData = {
             "attempt": attempt,
@@ -284,7 +282,10 @@ class MembershipReporter:
             )
         )
         if uuids:
-            gpus: SignalData = {"uuids": uuids, **({"launch": launch} if launch else {})}
+            gpus: SignalData = {
+                "uuids": uuids,
+                **({"launch": launch, "user": user} if launch else {}),
+            }
             self._emit(
                 Signal(t=now, kind="rank_gpus", node=self._node, job=job, source="agent", data=gpus)
             )
@@ -303,7 +304,7 @@ class RankManager:
         partner: keeps copies on a second node.
         on_change: called when a rank starts or exits.
         replays: returns whether the site's policy allows a rerun of a job.
-        owners: whose the jobs are; None: that is kept in memory only.
+        has_process: returns whether a launcher or a rank without the SDK of a job runs here.
         kept_seconds: the longest time from a job's failure to its restore.
     """
 
@@ -320,7 +321,7 @@ class RankManager:
         partner: PartnerCopies,
         on_change: Callable[[], None],
         reruns: Callable[[str], bool] = lambda _: False,
-        owners: JobOwners | None = None,
+        has_process: Callable[[str], bool] = lambda _: False,
         kept_seconds: float = math.inf,
     ) -> None:
         self._loop = loop
@@ -337,9 +338,8 @@ class RankManager:
         self._snapshot_progress = SnapshotProgress(emit)
         #: Of the slots that are watched; an entry goes with its slot.
         self._reporters: WeakKeyDictionary[Slot, ProgressReporter] = WeakKeyDictionary()
-        self._reported_exits: dict[tuple[str, int, int, int], int | None] = {}
+        self._reported_exits: dict[tuple[str, object, int, int, int], int | None] = {}
         self._stops: list[Order] = []
-        self._owners = owners or JobOwners(boot, time.monotonic)
         self._membership = MembershipReporter(node, table, emit)
         self._partner = partner
         self._lost_ranks = LostRankWriter(loop, partner, self._on_lost_rank_written)
@@ -348,7 +348,7 @@ class RankManager:
             partner,
             monotonic=loop.clock.monotonic,
             kept_seconds=kept_seconds,
-            has_process=self._owners.has_process,
+            has_process=has_process,
             being_written=lambda: [rank for rank, _ in self._lost_ranks.running()],
         )
         self.commands = 0
@@ -402,7 +402,7 @@ class RankManager:
                 world=rank.world,
                 gpu_uuid=rank.gpu_uuid,
                 dump_prefix=rank.dump_prefix,
-                launch=rank.launch,
+                launch=rank.job_id,
             )
             for rank in (slot.rank for slot in self.table if not slot.ended)
         ]
@@ -441,7 +441,7 @@ class RankManager:
         if order.order == "drop" and order.attempt is not None:
             self.copies.discard(order.job or "", order.launch, order.attempt)
             if order.replay is not None and order.job is not None:
-                _remember(self._rerun_orders, order.job, order)
+                _remember(self._rerun_orders, job_key(order.job, order.launch), order)
             return 0
         deadline_ns = 0
         if order.deadline_s is not None:
@@ -508,54 +508,15 @@ class RankManager:
 
     # Messages on the local socket (see local_socket.ConnectionHandler).
 
-    def may_use_job(self, job: str, uid: int, pid: int = 0) -> bool:
-        """Return whether a user's process may send messages about the job with a key.
-
-        The job must be that user's or nobody's. Ranks with the SDK count while they run, and for
-        the time of a restart after they have failed.
-        """
-        since = self._loop.clock.monotonic() - RESTART_SECONDS
-        users = {
-            slot.rank.uid
-            for slot in self.table
-            if slot.rank.job_key == job
-            and not (slot.finished or (slot.ended and slot.ended_t < since))
-        }
-        if uid in users:
-            return True
-        users.update(self._owners.users(job))
-        return not users or uid in users or self._owners.is_within_rank(job, pid)
+    def launcher_uid(self, pid: int) -> int | None:
+        """Return `ConnectedRank.launcher_uid` of a process that has a slot."""
+        ranks = (slot.rank for slot in self.table if not slot.ended)
+        return next((rank.launcher_uid for rank in ranks if rank.pid == pid), None)
 
     def former_rank(self, job: str, uid: int) -> int | None:
         """Return the first rank of a job's last start here, while its copies are kept."""
         ranks = of_newest_start([slot.rank for slot in self.table if slot.rank.job == job])
         return min((rank.slot for rank in ranks if uid in (0, rank.uid)), default=None)
-
-    def claim_job(
-        self, job: str, uid: int, pid: int, slurm_job: str = "", *, is_rank: bool = False
-    ) -> bool:
-        """Check `may_use_job`, and reserve the job for that user while the process lives.
-
-        A process of the Slurm job that the key names takes the key from any process outside it.
-        """
-        if is_member(id_of(job), slurm_job) and self._owners.free_for_member(job):
-            for slot in self.table:
-                if slot.rank.job_key == job and slot.rank.uid != uid:
-                    self.table.drop(slot, wait=False)
-        if is_allowed := self.may_use_job(job, uid, pid):
-            self._owners.add(job, uid, pid, is_rank=is_rank, slurm_job=slurm_job)
-        return is_allowed
-
-    def on_collector_signal(self, signal: Signal) -> bool:
-        """Return whether to send a signal; not if its process claims another user's job."""
-        user = signal.data.get("user")
-        if signal.job is None or not isinstance(user, int):
-            return True
-        if not self.may_use_job(reported_key(signal), user):
-            return False
-        if signal.kind == "process_exit":
-            self._owners.set_over(reported_key(signal), is_over=signal.value == 0)
-        return True
 
     def on_rank_hello(self, rank: ConnectedRank, connection: Connection) -> None:
         """Assign memory files to a rank and pass it their descriptors."""
@@ -618,7 +579,8 @@ class RankManager:
             connection.reply(encode(answer), descriptors)
 
     def _rerun_order(self, rank: ConnectedRank) -> RerunOrder | None:
-        order = self._rerun_orders.get(rank.job)
+        newest_first = reversed(self._rerun_orders.items())
+        order = next((order for key, order in newest_first if addresses(key, rank.job_key)), None)
         if order is None or (plan := order.replay) is None or not _follows(rank, order):
             return None
         return RerunOrder(order.fence, plan.first, plan.last, plan.earliest, plan.skips)
@@ -626,8 +588,6 @@ class RankManager:
     def on_rank_event(self, rank: ConnectedRank, event: RankEvent) -> None:
         """Forward a rank's event as a signal."""
         data = {**event.data, **_start_and_slot(rank)}
-        if "user" in data:
-            data["user"] = rank.uid  # only the kernel can identify it
         signal = Signal(
             t=self._loop.clock.monotonic(),
             kind=event.kind,
@@ -663,10 +623,6 @@ class RankManager:
             data["launcher_leaves"] = True
         if report.fence:
             data["fence"] = report.fence
-        self._owners.set_over(
-            job_key(report.job, report.launch),
-            is_over=report.code == 0 or report.reason == "cancelled",
-        )
         self._report_exit(report.job, report.attempt, report.rank, report.pid, report.code, data)
 
     def on_restart_report(self, report: RestartReport, uid: int) -> None:
@@ -701,7 +657,6 @@ class RankManager:
         """Forward a launcher's description of a job that starts."""
         data = {key: value for key, value in msgspec.to_builtins(job).items() if key != "job"}
         data["user"] = uid
-        self._owners.set_over(job_key(job.job, job.launch), is_over=False)
         self._emit(
             Signal(
                 t=self._loop.clock.monotonic(),
@@ -759,10 +714,6 @@ class RankManager:
     def _on_exit(self, slot: Slot, descriptor: int | None) -> None:
         if slot in self.table:
             self._report_progress(slot)  # the last step is reported before the exit
-        elif not self.may_use_job(slot.rank.job_key, slot.rank.uid):  # it was no member
-            if descriptor is not None:
-                os.close(descriptor)
-            return
         slot.ended = True
         slot.ended_t = self._loop.clock.monotonic()
         self._on_change()
@@ -770,8 +721,6 @@ class RankManager:
         wait_seconds = LAUNCHER_SECONDS if self._launchers() else 0.0
         side = slot.side()
         slot.finished = side is not None and side.farewell == "end"
-        if slot.finished:
-            self._owners.set_over(slot.rank.job_key, is_over=True)
         if slot.has_copy_to_fetch():
             self._partner.start()
         self._loop.call_later(
@@ -805,13 +754,14 @@ class RankManager:
         code: int | None,
         data: SignalData,
     ) -> None:
-        key = (job, attempt, rank, pid)
+        key = (job, data["user"], attempt, rank, pid)
         known = self._reported_exits
         if key in known and (code is None or known[key] is not None):
             return
         known[key] = code
+        launch = own_id(data.get("launch") or "", data["user"])
         for slot in self.table if code else ():  # the SDK also ends its run at `sys.exit(1)`
-            slot.finished &= not slot.rank.is_of(job, data.get("launch")) or (
+            slot.finished &= not slot.rank.is_of(job, launch) or (
                 slot.rank.attempt,
                 slot.rank.rank,
             ) != (attempt, rank)
@@ -843,7 +793,7 @@ def _remember[Value](known: dict[str, Value], job: str, value: Value) -> None:
 def _follows(rank: ConnectedRank, order: Order) -> bool:
     """Return whether a rank is of an attempt that was started after an order for its submission."""
     is_later = rank.attempt > (order.attempt or 0) and rank.fence >= order.fence
-    return is_later and order.launch in (None, rank.launch)
+    return is_later and order.launch in (None, rank.launch, rank.job_id)
 
 
 def _is_stopped_by(order: Order, rank: ConnectedRank) -> bool:
@@ -856,11 +806,11 @@ def _is_stopped_by(order: Order, rank: ConnectedRank) -> bool:
 
 
 def _start_and_slot(rank: ConnectedRank) -> SignalData:
-    """Return the keys of a signal's data that identify its slot and start.
+    """Return the keys of a signal's data that identify its slot, user and start.
 
     The attempt is left out where each node counts its own restarts: then it is not the job's.
     """
-    data: SignalData = {"slot": rank.slot}
+    data: SignalData = {"slot": rank.slot, "user": rank.job_user}
     if rank.base is None:
         data["attempt"] = rank.attempt
     if rank.launch:

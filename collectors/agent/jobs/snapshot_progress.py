@@ -6,7 +6,7 @@ without the summary the witnesses would get, and record, one signal for each GPU
 
 from collections.abc import Callable
 
-from outrider.signals import Signal, needs_disk, reported_key
+from outrider.signals import Signal, needs_disk, own_key
 
 #: Shortest time between two signals about one job.
 REPORT_SECONDS = 1.0
@@ -28,9 +28,10 @@ class SnapshotProgress:
 
     def add(self, signal: Signal) -> None:
         """Note that a rank was writing at the signal's time; one that needs the disk goes first."""
-        unsent = self._unsent.get(reported_key(signal))
+        job = own_key(signal)
+        unsent = self._unsent.get(job)
         if unsent is None or _needs(signal) >= _needs(unsent):
-            self._unsent[reported_key(signal)] = signal
+            self._unsent[job] = signal
         self.flush(signal.t)
 
     def flush(self, now: float) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from outrider.signals import Signal
+from outrider.signals import Signal, own_key
 
 #: Kind -> the key of its `data` with a pair for each rank.
 PAIRS: Final = {"job": "members", "rank_gpus": "uuids"}
@@ -75,10 +75,10 @@ class RankLocations:
             return True
         data = signal.data
         if signal.kind == "job":
-            content: object = (signal.job, data.get("launch"), data.get("world"), _ranks(signal))
+            content: object = (own_key(signal), data.get("world"), _ranks(signal))
             may_repeat = signal.source == "launcher" and bool(data.get("members"))
         else:
-            content = (signal.job, data.get("launch"), data.get("uuids"))
+            content = (own_key(signal), data.get("uuids"))
             may_repeat = True
         known, sent_t = self._sent.get(signal.kind, (None, 0.0))
         if may_repeat and content == known and signal.t - sent_t < KNOWN_SECONDS:

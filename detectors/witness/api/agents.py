@@ -2,7 +2,7 @@
 
 import asyncio
 from base64 import b64encode
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -38,6 +38,8 @@ RATE_SHARES = 25
 RATE_OF_NODE_MIN = 500.0
 #: A node's batch counts as at least one signal for so many bytes; a usual signal has about 200.
 SIGNAL_BYTES = 1024
+#: Boots of a node with its own credential whose last signal is remembered.
+BOOTS_MAX = 4
 ACKNOWLEDGEMENT_HEADERS = {"Content-Type": "application/json", FORMAT_HEADER: str(FORMAT)}
 #: Kind of a summary -> what checks it, and what returns its single signals.
 _CHECK = {
@@ -57,7 +59,7 @@ class SignalIntake:
     An agent numbers its signals in order, so the last number of each sender shows what is new.
 
     Args:
-        senders_max: senders (credential, node and boot) remembered. Signals of one that was
+        senders_max: senders (node and boot) remembered that share a token. Signals of one that was
             forgotten may be taken twice, which the core tolerates.
 
     Attributes:
@@ -65,7 +67,8 @@ class SignalIntake:
     """
 
     def __init__(self, senders_max: int) -> None:
-        self._last: OrderedDict[str, int] = OrderedDict()
+        #: Credential -> sender -> its last number.
+        self._last: dict[str | None, OrderedDict[str, int]] = defaultdict(OrderedDict)
         self._senders_max = senders_max
         self._decoder = BatchDecoder()
         self.counts: Counter[str] = Counter()
@@ -115,14 +118,14 @@ class SignalIntake:
         if index is None:
             return False
         # Without the start: the numbers grow over restarts of the agent.
-        sender = f"{credential or ''}/{name[0]}/{name[1]}"
-        known = self._last.get(sender)
+        sender, last = f"{name[0]}/{name[1]}", self._last[credential]
+        known = last.get(sender)
         if known is not None and index <= known:
             return True
-        self._last[sender] = index
-        self._last.move_to_end(sender)
-        if len(self._last) > self._senders_max:
-            self._last.popitem(last=False)
+        last[sender] = index
+        last.move_to_end(sender)
+        if len(last) > (self._senders_max if credential is None else BOOTS_MAX):
+            last.popitem(last=False)
         return False
 
 

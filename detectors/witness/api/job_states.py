@@ -20,7 +20,7 @@ from detectors.witness.webhook_bodies import TYPES
 from detectors.witness.webhook_signatures import read_secrets, verify
 from outrider.base.errors import InputError
 from outrider.config.targets import Target
-from outrider.model.job_keys import id_of, job_id_of, job_key, name_of
+from outrider.model.job_keys import addresses, id_of, job_id_of, job_key, name_of
 from outrider.protocol.wire import UNREADABLE
 
 PATH: Final = "/v1/job-state"
@@ -104,24 +104,9 @@ def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
     schedulers = [
         target for target in targets if not target.types or TYPES["restart"] in target.types
     ]
-    # Decoding is most of a report's cost, and reports can be far more frequent than changes.
 
-    async def report_state(request: web.Request) -> web.Response:
-        body = await read_body(request, BODY_BYTES_MAX)
-        signer = _signer(schedulers, body, request)
-        try:
-            report = msgspec.json.decode(body, type=ReportedState)
-        except UNREADABLE as error:
-            raise Refusal(400, "body", str(error)) from None
-        ledger = routes.ledger
-        council = read_leader_state((await ledger.leader_state()).council)
-        if not report.launch:  # it means the one job of that name to which no one has given an id
-            ids = [id_of(key) for key in council.jobs if name_of(key) == report.job]
-            if len(own := [launch for launch in ids if not job_id_of(launch)]) == 1:
-                report = msgspec.structs.replace(report, launch=own[0])
-        key = job_key(report.job, report.launch)
-        if key not in council.jobs:
-            raise Refusal(404, "job", f"no job {key!r} is known")
+    async def store(report: ReportedState, council: CouncilView, signer: str) -> None:
+        ledger, key = routes.ledger, job_key(report.job, report.launch)
         stored = await ledger.control(SCHEDULER_VIEW, f"job/{key}")
         entry = report_to_store(report, council, stored, ledger.clock.monotonic())
         last = _last_report(council, key, stored)
@@ -131,6 +116,30 @@ def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
             why = f"{key} is {report.state}"
             record = AuditRecord(who=signer, what="job_state", wall=iso(time.time()), why=why)
             await ledger.put_audit([record])
+
+    async def report_state(request: web.Request) -> web.Response:
+        body = await read_body(request, BODY_BYTES_MAX)
+        signer = _signer(schedulers, body, request)
+        try:
+            report = msgspec.json.decode(body, type=ReportedState)
+        except UNREADABLE as error:
+            raise Refusal(400, "body", str(error)) from None
+        council = read_leader_state((await routes.ledger.leader_state()).council)
+        if not report.launch:  # it means the one job of that name to which no one has given an id
+            ids = [id_of(key) for key in council.jobs if name_of(key) == report.job]
+            if len(own := [launch for launch in ids if not job_id_of(launch)]) == 1:
+                report = msgspec.structs.replace(report, launch=own[0])
+        key = job_key(report.job, report.launch)
+        # A job whose name and id another user has taken first has a longer id.
+        keys = [
+            known
+            for known in council.jobs
+            if known == key or (report.launch and id_of(known) and addresses(key, known))
+        ]
+        if not keys:
+            raise Refusal(404, "job", f"no job {key!r} is known")
+        for known in keys:
+            await store(msgspec.structs.replace(report, launch=id_of(known)), council, signer)
         return answer({"job": key, "state": report.state})
 
     routes.add("POST", PATH, report_state, Role.ANYONE)

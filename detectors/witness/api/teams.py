@@ -1,7 +1,7 @@
 """What teams may see and do: their own jobs, by name or by Kubernetes namespace."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Final
@@ -96,11 +96,14 @@ def _jobs_of(incident: IncidentView) -> list[str]:
 
 
 async def follow_namespaces(
-    known: dict[str, set[str]], targets: tuple[KubernetesTarget, ...]
+    known: dict[str, set[str]],
+    targets: tuple[KubernetesTarget, ...],
+    slurm_jobs: Callable[[], Iterable[str]],
 ) -> None:
     """Keep `known`, job -> namespaces of its pods, up to date until cancelled.
 
     A namespace is not forgotten with its pods, or a team could take a job between two attempts.
+    The names in `slurm_jobs` also get the empty namespace, which is no team's.
     """
     while True:
         try:
@@ -108,6 +111,8 @@ async def follow_namespaces(
                 known[job] = known.pop(job, set()) | {namespace}
         except (OSError, InputError) as error:
             log.warning("namespaces_unknown", error=str(error))
+        for job in known.keys() & slurm_jobs():
+            known[job].add("")
         while len(known) > JOBS_MAX:
             del known[next(iter(known))]
         await asyncio.sleep(LIST_SECONDS)

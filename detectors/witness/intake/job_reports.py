@@ -28,7 +28,6 @@ class JobReport(Struct, frozen=True):
         world: number of all ranks, if it reports only its own; else 0.
         user: who runs the ranks; 0: root, or unknown.
         named_before: `nodes` of its launcher's report of this start, if this one is of its ranks.
-        is_guest: there they run in another Slurm job than the job's id names.
     """
 
     start: tuple[str, int]
@@ -38,7 +37,6 @@ class JobReport(Struct, frozen=True):
     world: int
     user: int
     named_before: frozenset[str] = frozenset()
-    is_guest: bool = False
 
 
 @dataclass(slots=True)
@@ -115,9 +113,9 @@ class JobReports:
         """Return a node's report."""
         return self._reports.get(node)
 
-    def has_host(self, user: int) -> bool:
-        """Return whether a node reports that a user runs the job there, and not as a guest."""
-        return any(report.user == user and not report.is_guest for report in self._reports.values())
+    def user(self) -> int | None:
+        """Return whose job the nodes report; None: there is no report."""
+        return next((report.user for report in self._reports.values()), None)
 
     def add(self, node: str, signal: Signal) -> JobReport:
         """Keep the content of a node's `job` signal, and return it."""
@@ -181,7 +179,6 @@ def _read_report(node: str, signal: Signal, before: JobReport | None) -> JobRepo
         attempt=_integer(signal.value),
         world=_integer(data.get("world")) if members else 0,
         user=_integer(data.get("user")),
-        is_guest=bool(data.get("is_guest")),
     )
 
 

@@ -11,9 +11,8 @@ other nodes counts only where they agree:
 - A description that places ranks on other nodes waits until those nodes report the job, too.
 
 An honest agent passes on what its users report, and cannot determine who owns a job on other nodes.
-So a node on which another user has a job's key neither joins that job, nor describes one with its
-nodes. Only this rule also holds for agents with the token that all nodes share. A guest, which runs
-in another Slurm job than it says, can only join a job that its user has elsewhere.
+So the job of a user whose name and id another user's job already has gets an id of its own, and
+both are watched. Only this rule also holds for agents with the token that all nodes share.
 
 No I/O; time is an argument.
 """
@@ -29,6 +28,7 @@ from detectors.witness.intake.job_descriptions import Slots
 from detectors.witness.intake.job_membership import typed_job
 from detectors.witness.intake.job_reports import JobReport, JobReports, StartReports
 from outrider.model.fleet import Job
+from outrider.model.job_keys import given_id, id_of, job_key, name_of, own_id
 from outrider.signals import Signal, reported_key
 
 #: Kinds that witnesses and operators produce, never agents.
@@ -127,12 +127,11 @@ class NodeRights:
         Args:
             node: whose credential the sender has; None: one that is not bound to a node.
         """
+        signal = self._with_own_id(signal)
         if node is None:
             if signal.kind == "job" and signal.node is not None and signal.job is not None:
                 self._note(signal.node, signal, now)
-            if self._is_of_other_user(signal):
-                self.refused["foreign_user"] += 1
-            elif self._is_early_end(signal.node, signal):
+            if self._is_early_end(signal.node, signal):
                 self.on_wait(signal)
                 self.hold(signal, now)
             else:
@@ -153,10 +152,10 @@ class NodeRights:
         shared = structs.replace(summary, data=summary.data["same"])
         key = self._key_of(shared)
         job = self._jobs.get(key)
-        if job is None:
+        if job is None or "user" in summary.data["each"] or self._with_own_id(shared) is not shared:
             return False
         if node is None:
-            return not self._is_of_other_user(shared)
+            return True
         if of_node(summary, node) is not summary or node in self._waiting.get(key, ()):
             return False
         slots, ranks = job.slots, summary.data["ranks"]
@@ -171,10 +170,7 @@ class NodeRights:
         elif not self._make_room(node, job, report.data.get("user") or 0, now):
             self.refused["too_many_jobs"] += 1
         else:
-            before = self._reports.get(job, _NO_REPORTS).get(node)
             new = self._note(node, report, now)
-            if before is not None and before.is_guest and before.user != new.user:
-                self._waiting.get(job, {}).pop(node, None)
             waiting = self._queue(job, node)
             # Few nodes describe a large job, so the reports of their ranks must not displace that.
             waiting.reports = [
@@ -229,34 +225,38 @@ class NodeRights:
 
     # --- two users with one key ---
 
-    def _is_of_other_user(self, signal: Signal) -> bool:
-        """Return whether a signal comes from another user than its job's, on another node."""
-        key, node = self._key_of(signal), signal.node
-        if not key or node is None or signal.source not in USER_SOURCES:
-            return False
-        if not (members := self._members(key)) or node in members:
-            return False
-        report = self._reports.get(key, _NO_REPORTS).get(node)
-        user = signal.data.get("user", report.user if report is not None else None)
-        if not self._is_foreign_user(key, user):
-            return False
-        if signal.kind != "job" or report is None:
-            return True
-        return not self._has_left(key) or self._takes_nodes_of_other_user(key, report)
+    def _with_own_id(self, signal: Signal) -> Signal:
+        """Return a signal with an id that no other user's job of its name has."""
+        if not signal.job:
+            return signal
+        sent = str(signal.data.get("launch") or "")
+        launch = given_id(sent)  # only witnesses add a user
+        plain = signal if launch == sent else _with_launch(signal, launch)
+        if (user := self._sender_of(plain)) is None:
+            return plain
+        own = job_key(signal.job, own_id(launch, user))
+        holder = self._holder(self._key_of(plain))
+        is_free = holder == user or (holder is None and own not in self._reports)
+        if id_of(own) == launch or (is_free and own not in self._jobs):
+            return plain
+        return _with_launch(signal, id_of(own))
 
-    def _is_foreign_user(self, key: str, user: object) -> bool:
-        """Return whether a user is neither a known job's, nor root."""
-        return user != 0 and self._user_of(key) not in (None, user)
+    def _sender_of(self, signal: Signal) -> int | None:
+        """Return the user whose process has caused a signal. Agents of 0.5.0 only report jobs'."""
+        if isinstance(user := signal.data.get("user"), int):
+            return user
+        node, launch = signal.node or "", signal.data.get("launch")
+        if signal.source not in USER_SOURCES or node in self._members(self._key_of(signal)):
+            return None
+        for key in self._reported_by.get(node, ()):
+            if name_of(key) == signal.job and (not launch or given_id(id_of(key)) == launch):
+                return self._holder(key)
+        return None
 
-    def _takes_nodes_of_other_user(self, key: str, report: JobReport) -> bool:
-        """Return whether a report places ranks where the job's key is another user's."""
-        if not self._is_foreign_user(key, report.user):
-            return False
-        reports = self._reports[key]
-        return any(
-            (theirs := reports.get(node)) is None or theirs.user != report.user
-            for node in report.nodes & self._members(key)
-        )
+    def _holder(self, key: str) -> int | None:
+        """Return the user whose job has a key; None: it is free."""
+        user = self._user_of(key)
+        return self._reports.get(key, _NO_REPORTS).user() if user is None else user
 
     # --- what waits ---
 
@@ -395,13 +395,8 @@ class NodeRights:
         reports = self._reports.get(key, _NO_REPORTS)
         if node not in reports:
             return False  # the node has reported many other jobs since
-        user = report.user
-        if report.is_guest and self._user_of(key) != user and not reports.has_host(user):
-            return False
         members = self._members(key)
         assigned = self.assigned.get(key, ()) if members else ()
-        if node not in members and self._is_foreign_user(key, report.user):
-            assigned = ()  # a spare has its slot for the job's user
         if not members or node in members or node in assigned:
             return self._is_agreed(key, node, report, waited, members, assigned)
         totals = reports.totals(members, assigned)
@@ -409,8 +404,7 @@ class NodeRights:
             return self._is_agreed(key, node, report, waited, members, assigned)
         if report.nodes and node not in report.nodes:
             return False  # it would start the job over as soon as that has ended
-        may_replace = totals.outnumbers(report) or self._has_left(key)
-        if not may_replace or self._takes_nodes_of_other_user(key, report):
+        if not (totals.outnumbers(report) or self._has_left(key)):
             return False
         return self._is_agreed(key, node, report, waited, frozenset(), ())
 
@@ -452,8 +446,6 @@ class NodeRights:
             return True
         if not report.ranks or max(report.ranks) >= report.world:
             return False
-        if self._is_foreign_user(key, report.user):
-            return False
         attempts = [
             attempt
             for world, user, attempt in same.runs
@@ -482,6 +474,10 @@ class NodeRights:
         if known is None or known[0] is not job:
             known = self._members_of[key] = job, frozenset({node for node, _ in job.slots})
         return known[1]
+
+
+def _with_launch(signal: Signal, launch: str) -> Signal:
+    return structs.replace(signal, data={**signal.data, "launch": launch})
 
 
 def of_node(signal: Signal, node: str) -> Signal | None:

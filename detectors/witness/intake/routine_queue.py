@@ -16,9 +16,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from outrider.base.token_bucket import TokenBucket
-from outrider.model.job_keys import job_key
 from outrider.protocol.step_summaries import STEPS, is_routine, topics
-from outrider.signals import NUMBER, Signal
+from outrider.signals import NUMBER, Signal, own_key
 
 #: Part of the time that routine signals may take, and the longest time at once, seconds.
 TIME_SHARE: Final = 0.5
@@ -122,7 +121,7 @@ class RoutineQueue:
         if signal.job is None or not isinstance(signal.value, NUMBER):
             return False
         data = signal.data["same"] if signal.kind == STEPS else signal.data
-        job, start = job_key(signal.job, data.get("launch")), data.get("attempt")
+        job, start = own_key(replace(signal, data=data)), data.get("attempt")
         known = self._newest.get(job)
         if known is not None and known[0] == start and signal.value <= known[1]:
             return False

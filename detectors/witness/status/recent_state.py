@@ -322,6 +322,11 @@ class RecentState:
                 self.jobs.pop(key, None)
         return [history for history in reversed(self.jobs.values()) if history.slots]
 
+    def slurm_names(self) -> set[str]:
+        """Return the names of the jobs that run under Slurm, and not in pods."""
+        jobs = self.jobs.values()
+        return {job.job for job in jobs if job.owner.partition and not job.owner.namespace}
+
     def find(self, job: str) -> JobHistory | None:
         """Return the job that lists show by this word, or whose key it is."""
         named = self._named.get(job)

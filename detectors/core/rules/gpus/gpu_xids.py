@@ -9,6 +9,7 @@ import msgspec
 
 from detectors.core.cluster.gpu_index import Gpu, GpuIndex
 from detectors.core.cluster.job_state import JobState, observed_t
+from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.core.rules.analysis.ended_ranks import EndedRanks
 from detectors.core.rules.base import ExitCause, ExitLead, Handler, Rule, RuleContext
 from detectors.core.rules.gpus.gpu_job_errors import JobErrors
@@ -80,13 +81,13 @@ _APPLICATION_XIDS: Final = frozenset({13, 31, 43, 45})
 #: Reason code of a GPU that repeats errors which look like a program's.
 _REPEATED: Final = "program_errors_of_one_gpu"
 #: Errors of one link within a day from which they are no accident (NVIDIA: more than two), at least
-#: a burst apart. Links counted at most.
+#: a burst apart. Links of a node counted at most.
 LINK_ERRORS: Final = 3
 LINK_WINDOW_SECONDS: Final = 86_400.0
-LINKS_MAX: Final = 10_000
-#: Uncorrectable memory errors that end the process which they name, and processes kept.
+LINKS_MAX: Final = 512
+#: Uncorrectable memory errors that end the process which they name, and those kept of a node.
 _KILLING: Final = frozenset({94, 95})
-KILLED_MAX: Final = 1_000
+KILLED_MAX: Final = 128
 
 
 def parsed(signal: Signal, payload: XidPayload) -> tuple[Signal, XidPayload]:
@@ -143,10 +144,10 @@ class GpuXidRule(Rule):
         self._programs: dict[str, ProgramErrors] = {}
         #: GPU -> when an error was last injected into it for a test.
         self._injected: dict[int, float] = {}
-        #: GPU and number of a link -> when it reported errors that count if repeated.
-        self._links: dict[tuple[int, int | None], list[float]] = {}
-        #: Node and process -> when a memory error of the GPU ended it.
-        self._killed: dict[tuple[str, str], float] = {}
+        #: Node -> GPU and number of a link -> when it reported errors that count if repeated.
+        self._links: dict[str, dict[tuple[int, int | None], list[float]]] = {}
+        #: Node -> process -> when a memory error of the GPU ended it.
+        self._killed: dict[str, dict[str, float]] = {}
         self.fabrics = NvlinkErrors(context, self._drop_links)
         #: Unproven code -> when a case last began with it, and the first nodes of that series.
         self._series: dict[int, tuple[float, set[str]]] = {}
@@ -176,7 +177,10 @@ class GpuXidRule(Rule):
             ):
                 # Whether this is the present boot is known only with the next heartbeat: none has
                 # come yet, or the log of a new boot was read before its first one.
-                self._waiting = [*self._waiting[-WAITING_MAX:], (now, signal, payload)]
+                self._waiting.append((now, signal, payload))
+                if len(self._waiting) > WAITING_MAX:
+                    nodes = dict(enumerate(waiting.node for _, waiting, _ in self._waiting))
+                    del self._waiting[eviction_candidates(nodes)[0]]
                 return
         if (
             payload.observed_s is not None
@@ -255,7 +259,7 @@ class GpuXidRule(Rule):
 
     def has_killed(self, node: str, pid: int | str | None, now: float) -> bool:
         """Return whether a memory error of a GPU has just ended this process."""
-        return now - self._killed.get((node, str(pid)), float("-inf")) <= VICTIM_SECONDS
+        return now - self._killed.get(node, {}).get(str(pid), float("-inf")) <= VICTIM_SECONDS
 
     def _found(self, signal: Signal, payload: KernelPayload, now: float) -> None:
         """Handle the driver's greeting of a GPU: one that was lost before a boot is back."""
@@ -386,9 +390,10 @@ class GpuXidRule(Rule):
             if reading.if_repeated and self._is_repeated(gpu, signal.link, now):
                 reading = read_repeated(reading, reading.if_repeated)
             if reading.code.code in _KILLING and payload.pid:
-                if len(self._killed) >= KILLED_MAX:
-                    del self._killed[next(iter(self._killed))]
-                self._killed[gpu.node, str(payload.pid)] = now
+                killed = self._killed.setdefault(gpu.node, {})
+                if len(killed) >= KILLED_MAX:
+                    del killed[next(iter(killed))]
+                killed[str(payload.pid)] = now
         if self._is_of_fabric(signal, payload, reading, gpu, now):
             return
         pid = payload.pid if isinstance(payload.pid, int) else None
@@ -433,9 +438,10 @@ class GpuXidRule(Rule):
 
     def _is_repeated(self, gpu: Gpu, link: int | None, now: float) -> bool:
         """Count an error of a link; return whether it has reported too many."""
-        if len(self._links) >= LINKS_MAX:
-            del self._links[next(iter(self._links))]
-        times = self._links.setdefault((id(gpu), link), [])
+        links = self._links.setdefault(gpu.node, {})
+        if len(links) >= LINKS_MAX:
+            del links[next(iter(links))]
+        times = links.setdefault((id(gpu), link), [])
         if not times or now - times[-1] > BURST_SECONDS:
             times.append(now)
         times[:] = [t for t in times[-LINK_ERRORS:] if now - t <= LINK_WINDOW_SECONDS]
