@@ -9,6 +9,7 @@ an older attempt. `--node-rank` comes from the slot, so ranks stay when a spare 
 
 import asyncio
 import fcntl
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -136,6 +137,9 @@ class HostsScheduler:
 
     async def restart_steps(self, order: Data) -> RestartSteps:
         name = order_job(order)
+        if order.user not in (None, 0, os.getuid(), *self._target.users):
+            reason = f"{name} runs as user {order.user}, who is not in `users` of {self.name}"
+            raise SchedulerError(reason, "foreign_job", again=False)
         async with self._restarting:
             with self._locked_state() as state:
                 job = self._job(state, name)

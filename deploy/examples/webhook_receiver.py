@@ -7,9 +7,9 @@ It verifies the signature, ignores repeated and outdated messages, and then acts
 
 Each message is printed. For a restart, COMMAND is run: it must end the job, start it again and
 return. It gets the variables of the next attempt, and the order as JSON on its standard input.
-Only COMMAND knows your jobs, so it must leave one alone that your scheduler has cancelled or
-queued, that has a successor, or that has ended if the order has `only_if_running`. With
-`end_first`, it must fail unless all old ranks have ended.
+Only COMMAND knows your jobs, so it must leave one alone that is not `user`'s, that your scheduler
+has cancelled or queued, that has a successor, or that has ended if the order has `only_if_running`.
+With `end_first`, it must fail unless all old ranks have ended.
 
 Store `seen` and `fences` in your database, in the same transaction as the work. Then each message
 takes effect once, however often it is delivered.
@@ -34,10 +34,10 @@ def make_receiver(secret: str, act) -> web.Application:
     An exception in `act` becomes a status 500, and the message is delivered again.
     """
     seen: set[str] = set()
-    fences: dict[str, int] = {}
-    #: Job and launch -> the last attempt that an order has ended.
-    ended: dict[tuple[str, str | None], int] = {}
-    locks: dict[str | None, asyncio.Lock] = defaultdict(asyncio.Lock)
+    fences: dict[tuple, int] = {}
+    #: Job -> the last attempt that an order has ended.
+    ended: dict[tuple, int] = {}
+    locks: dict[tuple, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def receive(request: web.Request) -> web.Response:
         raw = await request.read()
@@ -51,7 +51,8 @@ def make_receiver(secret: str, act) -> web.Application:
         return web.json_response({"status": await asyncio.shield(work)})
 
     async def handle(name: str, kind: str, data: dict) -> str:
-        subject = data.get("job") if kind.startswith("job.") else data.get("node")
+        fields = ("job", "launch", "user") if kind.startswith("job.") else ("node",)
+        subject = tuple(map(data.get, fields))
         is_order = kind.endswith(".requested")
         async with locks[subject]:  # a repeat waits for the work that is under way
             if name in seen:
@@ -59,13 +60,12 @@ def make_receiver(secret: str, act) -> web.Application:
             if is_order and data["fence"] < fences.get(subject, 0):
                 return "old fence"
             is_restart = kind == "job.restart.requested"
-            start = subject, data.get("launch")
-            if is_restart and data["attempt"] <= ended.get(start, 0):
+            if is_restart and data["attempt"] <= ended.get(subject, 0):
                 return "old attempt"
             if not data["dry_run"]:
                 await act(kind, data)
                 if is_restart:
-                    ended[start] = data["attempt"]
+                    ended[subject] = data["attempt"]
             seen.add(name)
             if is_order:
                 fences[subject] = data["fence"]

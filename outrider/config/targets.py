@@ -250,6 +250,9 @@ class HostsTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     #: Nodes of each job at its first start, in the order of slots. A node is listed once for each
     #: of its slots.
     jobs: dict[str, tuple[str, ...]] = {}
+    #: Numbers of the users that the jobs run as, besides root and the deliverer's own user. A fault
+    #: of anyone else's job of the same name restarts nothing.
+    users: tuple[int, ...] = ()
     #: Folder of the state of each job (attempt, fence, slots) and of nodes out of service.
     state_dir: SitePath = "outrider-state/hosts"
     #: First port for `{port}`, the port of torchrun's rendezvous.

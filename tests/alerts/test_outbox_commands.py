@@ -559,7 +559,8 @@ async def test_example_receiver_drops_repeats_and_old_fences() -> None:
         assert await send("again", fence=5) == (200, "old attempt")
         assert await send("m3", dry_run=True, attempt=2) == (200, "done")
         assert (await send("m4", secret="eHh4" * 8))[0] == 401
-    assert done == ["job.restart.requested"]
+        assert await send("of another user", fence=4, user=1000) == (200, "done")
+    assert done == ["job.restart.requested"] * 2
 
 
 async def test_users_names_add_no_lines_to_a_page(leader: Leader) -> None:

@@ -466,6 +466,17 @@ async def test_damaged_rank_map_without_other_source_is_reported(
     )
 
 
+async def test_hosts_restart_no_job_for_another_users_of_its_name(tmp_path: Path) -> None:
+    world = Hosts(tmp_path)
+    scheduler = HostsScheduler(msgspec.structs.replace(world.target, users=(41_000,)))
+    await scheduler.open()
+    with pytest.raises(SchedulerError, match="user 41001, who is not in `users` of hosts"):
+        await scheduler.restart(msgspec.structs.replace(RESTART, user=41_001))
+    assert world.restarts() == 0
+    await scheduler.restart(msgspec.structs.replace(RESTART, user=41_000))
+    assert world.restarts() == 1
+
+
 async def test_damaged_state_file_of_hosts_is_reported(tmp_path: Path) -> None:
     world = Hosts(tmp_path)
     scheduler = HostsScheduler(world.target)

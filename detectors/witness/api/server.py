@@ -184,7 +184,6 @@ class _TlsProtocol(asyncio.sslproto.SSLProtocol):
         )
         self._guarded = guarded
         self._shared = shared
-        self._ssl_buffer, self._ssl_buffer_view = bytearray(), shared
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._guarded.count(transport)
@@ -199,8 +198,9 @@ class _TlsProtocol(asyncio.sslproto.SSLProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         for start in range(0, nbytes, self.max_size):
-            self._ssl_buffer_view = self._shared[start:nbytes]
-            super().buffer_updated(min(self.max_size, nbytes - start))
+            piece = self._shared[start : min(start + self.max_size, nbytes)]
+            super().get_buffer(len(piece))[: len(piece)] = piece
+            super().buffer_updated(len(piece))
 
 
 class GuardedSite(web.BaseSite):
