@@ -1,5 +1,9 @@
 """Which copies a stopped launcher writes, and when it gives one up."""
 
+import dataclasses
+import subprocess
+import sys
+
 import pytest
 
 from outrider.protocol import area as areas
@@ -8,11 +12,14 @@ from outrider.protocol.lost_ranks import LostRanks
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.lost_ranks import write_lost_ranks
+from outrider.snapshots.restore import newest_step
 from outrider.snapshots.shard import lay_out
 
 
 def node_with_copy(folder, *, run=1, attempt=2, cause=EACH_STEP):
-    facts = {"job": "j", "step": 7, "run": {"number": run}}
+    facts = {"job": "j", "step": 7, "run": {"number": run}, "attempt": attempt, "world_size": 1}
+    facts |= {"rank": 0, "threads": 1, "layout": {}, "rng": {}, "rng_kinds": []}
+    facts |= dict.fromkeys(("data", "sampler_epoch", "scaler", "scheduler_step"))
     head = lay_out({}, facts).head
     areas.create(path := folder / "area", copy_bytes=len(head))
     area = CopyArea.open(path)
@@ -42,3 +49,13 @@ def test_a_copy_that_its_rank_overwrites_meanwhile_leaves_no_shard(tmp_path, mon
     with pytest.raises(SnapshotError, match="rank 0 has replaced its copy"):
         write_lost_ranks(node)
     assert not [path for path in (tmp_path / "j").rglob("*") if path.is_file()]
+
+
+@pytest.mark.real
+def test_a_writer_that_is_confined_to_its_volume_completes_the_snapshot(tmp_path):
+    _, node = node_with_copy(tmp_path)
+    (volume := tmp_path / "volume").mkdir()
+    task = dataclasses.replace(node, root=str(volume), within=(str(volume),), world=1)
+    command = [sys.executable, "-m", "outrider.snapshots.lost_ranks"]
+    subprocess.run(command, input=task.encode(), check=True)
+    assert newest_step(volume, "j") == 7
