@@ -233,9 +233,7 @@ class EtcdLedger:
 
     async def commit(self, commit: Commit, holder: str) -> None:
         lease = has_value(self._key("lease", "leader"), _lease_value(holder, commit.term))
-        database = self._follower.database()
-        entry = etcd_replica.commit_entry(commit, int(self.clock.wall() * 1e6), database)
-        await self._append(entry, [lease])
+        await self._append(etcd_replica.commit_entry(commit, int(self.clock.wall() * 1e6)), [lease])
         is_folding = self.folding is not None and not self.folding.done()
         if self._follower.replica.entries >= FOLD_ENTRIES and not is_folding:
             self.folding = asyncio.create_task(self._try_to_fold(lease))

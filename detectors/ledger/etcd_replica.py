@@ -12,8 +12,6 @@ import sqlite3
 import time
 import zlib
 from collections import OrderedDict
-from functools import lru_cache
-from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
@@ -44,8 +42,8 @@ from outrider.protocol.wire import UNREADABLE
 
 log = structlog.get_logger()
 
-#: Of entries and the base. Format 2 adds entries of many controls, and cuts the council's state in
-#: other places. All else keeps format 1, so that witnesses can be upgraded one at a time.
+#: Of entries and the base. Format 2 adds entries of many controls, and the rows of a large state.
+#: All else keeps format 1, so that witnesses can be upgraded one at a time.
 FORMAT: Final = 2
 _MARKED: Final = f"{MARK}{FORMAT} ".encode()
 #: Order numbers reserved for each revision.
@@ -62,13 +60,8 @@ APPLY_SECONDS: Final = 5.0
 STALE_SECONDS: Final = 3.0
 #: Wait before a broken watch is started again, seconds.
 RETRY_SECONDS: Final = 0.2
-#: Of a larger state of the council, some hundred incidents or jobs, only the changes are written.
-WHOLE_STATE_BYTES_MAX: Final = 256 << 10
-#: Where that state is cut for comparison: at each incident, at the id of each job, and at one in 16
-#: of the hashes in any table. Any other texts would only make the changes larger.
-STATE_MARKS: Final = ('{"id":', "@", ',"0')
-#: A commit counts as one more entry for so much state: a process that starts must rebuild each.
-STATE_BYTES_AN_ENTRY: Final = 100_000
+#: A commit counts as one more entry for so many rows: a process that starts must apply each.
+ROWS_AN_ENTRY: Final = 20
 #: Beginning of a value that has several votes.
 VOTES: Final = b"votes:"
 
@@ -84,16 +77,15 @@ class CommitEntry(msgspec.Struct, frozen=True, tag="commit"):
 
 
 class ChangesEntry(CommitEntry, frozen=True, tag="changes"):
-    """A commit whose state of the council is made from the one before.
+    """A commit of a release up to 0.5.0 whose state of the council is made from the one before.
 
     Attributes:
-        pieces: new text, or start and end in the state before; `cut` is between them.
+        pieces: new text, or start and end in the state before. The start of an incident is between.
         checksum: CRC-32 of the result.
     """
 
     pieces: list[str | tuple[int, int]] = []
     checksum: int = 0
-    cut: str = '{"id":'
 
     def completed(self, before: str) -> Commit:
         """Return the commit with its state. Raise ConflictError if `before` is another one."""
@@ -101,17 +93,14 @@ class ChangesEntry(CommitEntry, frozen=True, tag="changes"):
             piece if isinstance(piece, str) else before[piece[0] : piece[1]]
             for piece in self.pieces
         )
-        state = self.cut.join(texts).encode()
+        state = '{"id":'.join(texts).encode()
         if zlib.crc32(state) != self.checksum:
             raise ConflictError("state", "another commit has changed the council's state")
         return msgspec.structs.replace(self.commit, council=state)
 
 
-def commit_entry(commit: Commit, orders_above: int, database: sqlite3.Connection) -> CommitEntry:
-    """Return a commit's entry; every process reads it, so a large one has only what changes."""
-    state = commit.council or b""
-    if len(state) <= WHOLE_STATE_BYTES_MAX:
-        return CommitEntry(commit, orders_above)
+def commit_entry(commit: Commit, orders_above: int) -> CommitEntry:
+    """Return a commit's entry, with only the last record of each incident."""
     last = {write.incident: write for write in commit.incidents}
     unused = msgspec.Raw(b"null")
     writes = tuple(
@@ -120,40 +109,7 @@ def commit_entry(commit: Commit, orders_above: int, database: sqlite3.Connection
         else msgspec.structs.replace(incident, record=unused)
         for incident in commit.incidents
     )
-    return ChangesEntry(
-        msgspec.structs.replace(commit, council=None, incidents=writes),
-        orders_above,
-        _pieces(statements.council_state(database), state.decode()),
-        zlib.crc32(state),
-        cut="",
-    )
-
-
-@lru_cache(maxsize=1)  # the state of one commit is compared with that of the next
-def _cut(state: str) -> list[str]:
-    for mark in STATE_MARKS:
-        state = state.replace(mark, "\0" + mark)  # JSON has no such character
-    return state.split("\0")
-
-
-def _pieces(before: str, after: str) -> list[str | tuple[int, int]]:
-    known = _cut(before)
-    starts = dict(zip(known, accumulate(map(len, known), initial=0), strict=False))
-    pieces: list[str | tuple[int, int]] = []
-    start = end = 0
-    for text in _cut(after):
-        if before.startswith(text, end):
-            end += len(text)
-            continue
-        if start < end:
-            pieces.append((start, end))
-        if text in starts:
-            start = starts[text]
-            end = start + len(text)
-        else:
-            start = end
-            pieces.append(text)
-    return [*pieces, (start, end)]
+    return CommitEntry(msgspec.structs.replace(commit, incidents=writes), orders_above)
 
 
 class MarkEntry(msgspec.Struct, frozen=True, tag="mark"):
@@ -232,7 +188,8 @@ _vote_decoder = msgspec.json.Decoder(tuple[float, msgspec.Raw])
 
 def pack(entry: Entry) -> bytes:
     """Return an entry as stored in etcd; compressed, because a commit has the council's state."""
-    mark = _MARKED if isinstance(entry, ChangesEntry | ControlsEntry) else b""
+    has_rows = isinstance(entry, CommitEntry) and entry.commit.council_rows
+    mark = _MARKED if has_rows or isinstance(entry, ControlsEntry) else b""
     return mark + zlib.compress(_encoder.encode(entry), 1)
 
 
@@ -285,7 +242,7 @@ class Replica:
 
     Attributes:
         revision: the etcd revision up to which the log was applied.
-        entries: number of entries applied since the last base; see `STATE_BYTES_AN_ENTRY`.
+        entries: number of entries applied since the last base; see `ROWS_AN_ENTRY`.
         refused_entries: number of entries that could not be read, or were not signed.
     """
 
@@ -392,7 +349,7 @@ class Replica:
             case CommitEntry(commit):
                 if isinstance(entry, ChangesEntry):
                     commit = entry.completed(statements.council_state(database))
-                    self.entries += len(commit.council or b"") // STATE_BYTES_AN_ENTRY
+                self.entries += len(commit.council_rows) // ROWS_AN_ENTRY
                 return statements.write_commit(database, commit, now, self._section, first_order)
             case MarkEntry(row, state, detail):
                 return statements.mark_row(database, row, state, detail)

@@ -289,7 +289,9 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
         waits_ended: those of them that are not waited for any longer: their deadline is now, and
             their `deadline_seconds` 0. The actions behind them keep the time that they had left.
         controls_done: numbers of operator commands that were carried out.
-        council: state of the council, for the next leader.
+        council: state of the council, for the next leader. It replaces all rows of that.
+        council_rows: the changed rows of a large state (`detectors.core.leader.state_changes`).
+        council_id: names the `council` that they belong to.
     """
 
     term: int
@@ -310,6 +312,8 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     controls: tuple[Control, ...] = ()
     waits_extended: tuple[tuple[str, float], ...] = ()
     waits_ended: tuple[str, ...] = ()
+    council_rows: dict[str, str] = {}
+    council_id: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

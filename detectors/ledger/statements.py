@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from detectors.core.leader.state_changes import join_rows
 from detectors.ledger.action_results import TargetAnswer, combine_answers
 from detectors.ledger.protocol import (
     AuditRecord,
@@ -292,19 +293,19 @@ def read_votes(
 def leader_state(database: sqlite3.Connection) -> LeaderState:
     """Return what a new leader starts from."""
     meta = dict(database.execute("SELECT name, value FROM meta").fetchall())
+    rows = {name: text for name, text in meta.items() if name.startswith("/")}
     verdicts = database.execute("SELECT subject, incarnation, version FROM verdicts").fetchall()
     return LeaderState(
         fence=int(meta["fence"]),
-        council=meta["council"].encode() if "council" in meta else None,
+        council=join_rows(rows) or meta.get("council", "").encode() or None,
         verdicts={(subject, incarnation): version for subject, incarnation, version in verdicts},
         claims=dict(database.execute("SELECT spare, incident FROM claims").fetchall()),
     )
 
 
 def council_state(database: sqlite3.Connection) -> str:
-    """Return the council's state as JSON; empty: there is none."""
-    found = database.execute("SELECT value FROM meta WHERE name = 'council'").fetchone()
-    return found[0] if found else ""
+    """Return the council's state as JSON, unless it is in rows; empty: there is none."""
+    return _meta(database, "council") or ""
 
 
 def check_lease(database: sqlite3.Connection, commit: Commit, holder: str, now: float) -> None:
@@ -374,11 +375,26 @@ def write_commit(
         )
     for decision in commit.results_read:
         database.execute("UPDATE outbox SET told = 1 WHERE decision_id = ?", (decision,))
-    if commit.council is not None:
-        database.execute(
-            "INSERT OR REPLACE INTO meta VALUES ('council', ?)", (commit.council.decode(),)
-        )
+    _write_council(database, commit)
     _trim(database, now, bounds)
+
+
+def _write_council(database: sqlite3.Connection, commit: Commit) -> None:
+    if commit.council is not None:
+        database.execute("DELETE FROM meta WHERE name GLOB '/*'")
+        database.execute(
+            "INSERT OR REPLACE INTO meta VALUES ('council', ?), ('council_id', ?)",
+            (commit.council.decode(), commit.council_id),
+        )
+    if not commit.council_rows:
+        return
+    if commit.council_id != _meta(database, "council_id"):
+        raise ConflictError("state", "another commit has changed the council's state")
+    rows = (_encode(commit.council_rows).decode(),)
+    database.execute("INSERT OR REPLACE INTO meta SELECT key, value FROM json_each(?)", rows)
+    database.execute(
+        "DELETE FROM meta WHERE name IN (SELECT key FROM json_each(?) WHERE value = '')", rows
+    )
 
 
 def _raise_fence(database: sqlite3.Connection, commit: Commit) -> None:

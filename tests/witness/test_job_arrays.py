@@ -1,7 +1,6 @@
 """Arrays and sweeps on a real witness in simulated time: what is written, looked at and shown."""
 
 import asyncio
-import sqlite3
 import zlib
 from collections import Counter
 from contextlib import closing
@@ -12,19 +11,19 @@ import pytest
 
 from dashboards.console.feed import ConsoleStatus, Update
 from detectors.core.cluster.sweep_names import SWEEP_JOBS_MIN, sweep_job, sweep_names
+from detectors.core.leader import state_changes
 from detectors.core.leader.jobs import job_controller
 from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE
 from detectors.core.leader.jobs.successors import SIBLINGS_MAX, Successors
 from detectors.core.leader.jobs.sweeps import SWEEP_SECONDS
 from detectors.core.leader.scheduler_view import ListedJob
-from detectors.core.leader.stored_state import decode_state
+from detectors.core.leader.stored_state import decode_state, encode_state
 from detectors.ledger.etcd import FOLD_ENTRIES
 from detectors.ledger.etcd_replica import Replica, commit_entry, pack, unpack
-from detectors.ledger.protocol import Commit, LedgerError, TooLargeError
-from detectors.ledger.statements import prepare
+from detectors.ledger.protocol import Commit, ConflictError, LedgerError, TooLargeError
 from detectors.ledger.views import JobStatus, StatusView, read_view
 from detectors.witness.engine_runner import JOBS_AT_ONCE, SET_ASIDE_SECONDS
-from detectors.witness.leading.leader import BOOKKEEPING_SECONDS_MAX
+from detectors.witness.leading.leader import BOOKKEEPING_SECONDS
 from drills.harness.settings import node_settings
 from outrider.cli.operators.terminal_output import print_status
 from outrider.config.ledger import LedgerSection
@@ -115,6 +114,11 @@ async def site(tmp_path):
     witness = SteppedWitness(tmp_path, f'[site]\nmode = "act"\n{fleet}', SteppedClock(), 1000)
     async with witness.leading():
         yield Site(witness)
+
+
+@pytest.fixture
+def in_rows(monkeypatch):
+    monkeypatch.setattr(state_changes, "WHOLE_BYTES_MAX", 0)
 
 
 async def test_only_the_jobs_of_its_node_are_written_ahead_of_a_vote(site, monkeypatch):
@@ -295,9 +299,8 @@ async def test_a_fault_of_a_machine_is_committed_before_the_votes_on_a_sweep_are
     assert len(site.witness.leader.backlog) == TASKS
 
 
-async def test_counted_failures_alone_commit_a_large_state_rarely(site, monkeypatch):
-    monkeypatch.setattr("detectors.witness.leading.leader.LARGE_STATE_BYTES", 0)
-    monkeypatch.setattr("detectors.witness.leading.leader.STATE_BYTES_A_SECOND", 1)
+@pytest.mark.usefixtures("in_rows")
+async def test_counted_failures_alone_commit_a_large_state_rarely(site):
     leader = site.witness.leader
     site.start(range(120))
     await site.wait(1)
@@ -307,7 +310,7 @@ async def test_counted_failures_alone_commit_a_large_state_rarely(site, monkeypa
     for task in range(64, 112):
         site.end([task], 1)
         await site.wait(1, 0.25)
-    assert 0 < leader.commits - before <= 48 * 0.25 / BOOKKEEPING_SECONDS_MAX + 1
+    assert 0 < leader.commits - before <= 48 * 0.25 / BOOKKEEPING_SECONDS + 1
     site.break_gpu("n50")
     await site.wait(1, 0.01)
     assert any(row.action == "drain" for row in site.webhooks), "a fault does not wait"
@@ -415,21 +418,71 @@ async def test_health_fails_while_the_ledger_takes_no_commit(site, monkeypatch):
     assert len(await site.witness.ledger.incidents()) == 1
 
 
-async def test_a_commit_on_etcd_has_only_the_jobs_that_have_changed(site, monkeypatch):
-    monkeypatch.setattr("detectors.ledger.etcd_replica.WHOLE_STATE_BYTES_MAX", 0)
+@pytest.mark.usefixtures("in_rows")
+async def test_a_commit_encodes_few_jobs_and_writes_those_that_have_changed(site, monkeypatch):
     site.start(range(TASKS))
-    await site.wait(8)
-    before = (await site.witness.ledger.leader_state()).council
+    await site.wait(12)
+    commit = AsyncMock(wraps=site.witness.ledger.commit)
+    monkeypatch.setattr(site.witness.ledger, "commit", commit)
+    encode = Mock(wraps=state_changes._encode)
+    monkeypatch.setattr(state_changes, "_encode", encode)
+    monkeypatch.setattr(site.witness.leader._council._expiries, "_count", 10)
     site.end([7, 300], 1)
-    await site.wait(6, 3.0)
-    after = (await site.witness.ledger.leader_state()).council
-    with closing(sqlite3.connect(":memory:", isolation_level=None)) as database:
-        prepare(database)
-        database.execute("INSERT INTO meta VALUES ('council', ?)", (before.decode(),))
-        commit = Commit(term=1, fence_before=0, fence=0, council=after)
-        entry = unpack(pack(commit_entry(commit, 0, database)))
-    assert entry.completed(before.decode()) == commit
-    assert len(msgspec.json.encode(entry)) < len(after) / 5
+    for _ in range(6):
+        await site.wait(1, 3.0)
+        assert encode.call_count < TASKS / 2
+        encode.reset_mock()
+    commits = [call.args[0] for call in commit.call_args_list]
+    rows = (row for written in commits for row in written.council_rows.items())
+    jobs = {text.partition("@")[0] for name, text in rows if name.startswith("/jobs/")}
+    assert jobs == {'"slurm-107', '"slurm-400'}
+    assert not any(written.council for written in commits)
+
+
+@pytest.mark.usefixtures("in_rows")
+async def test_the_rows_are_the_whole_state_after_each_turn_and_under_the_next_leader(site):
+    leader = site.witness.leader
+
+    async def wait(turns, seconds=3.0):
+        for _ in range(turns):
+            await site.wait(1, seconds)
+            stored = decode_state((await site.witness.ledger.leader_state()).council)
+            state = decode_state(encode_state(leader._council.state))
+            assert stored == state
+            assert [*stored.incidents, *stored.jobs] == [*state.incidents, *state.jobs]
+            assert leader.known()[0].jobs.keys() == stored.jobs.keys()
+
+    site.start(range(30))
+    await site.train(range(30, 42))
+    site.end(range(10), 1)
+    site.end(range(10, 20), -15)
+    site.end(range(30, 36), 1)
+    await wait(4)
+    site.break_gpu("n0")
+    site.break_gpu("n5")
+    await wait(4)
+    await leader._take_over()
+    site.end(range(20, 30), 0)
+    await wait(20)
+    await wait(12, 400.0)
+    assert leader._changes.rows and len(leader._council.state.jobs) < 20
+
+
+async def test_a_state_that_is_small_again_replaces_the_rows_of_the_leader_before(site):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(state_changes, "WHOLE_BYTES_MAX", 0)
+        site.start(range(2))
+        await site.wait(2)
+    leader, ledger = site.witness.leader, site.witness.ledger
+    late = {"council_rows": {"/jobs/1": '"late":{}'}, "council_id": leader._council_id}
+    await leader._take_over()
+    site.start([2])
+    await site.wait(2)
+    stored = await ledger.leader_state()
+    assert stored.council == encode_state(leader._council.state)
+    commit = Commit(term=leader.term, fence_before=stored.fence, fence=stored.fence, **late)
+    with pytest.raises(ConflictError, match="another commit"):
+        await ledger.commit(commit, leader.holder)
 
 
 def test_changes_in_format_1_of_etcd_are_read():
@@ -450,7 +503,9 @@ async def test_the_leader_notices_a_running_witness_whose_views_do_not_arrive(si
 
 def test_commits_of_a_large_state_bring_the_next_base_of_etcd_nearer():
     with closing(Replica(LedgerSection(), SteppedClock())) as replica:
-        state = msgspec.json.encode({"jobs": "x" * 10_000_000})
-        commit = Commit(term=1, fence_before=0, fence=0, council=state)
-        replica.apply("key", pack(commit_entry(commit, 0, replica.database)), 1)
-        assert FOLD_ENTRIES / replica.entries < 25, "each command on the ledger rebuilds them all"
+        rows = {f"/jobs/{at}": f'"{at}":{{}}' for at in range(10_000)}
+        commit = Commit(term=1, fence_before=0, fence=0, council=b"{}", council_rows=rows)
+        entry = pack(commit_entry(commit, 0))
+        assert entry.startswith(b"format=2 "), "an earlier release would drop the rows"
+        replica.apply("key", entry, 1)
+        assert FOLD_ENTRIES / replica.entries < 25, "each command on the ledger applies them all"

@@ -15,6 +15,9 @@ from msgspec.structs import replace
 from support.etcd_leases import short_leases_expire_at_end
 from test_ledger_contract import a_row, a_vote
 
+from detectors.core.leader.council_state import CouncilState, JobRecord
+from detectors.core.leader.state_changes import StateChanges
+from detectors.core.leader.stored_state import decode_state
 from detectors.ledger import etcd as etcd_ledger
 from detectors.ledger import etcd_seals
 from detectors.ledger.etcd import EtcdLedger
@@ -429,20 +432,23 @@ async def test_writes_only_what_changes_in_a_large_state(
     ledger: EtcdLedger, section: LedgerSection
 ) -> None:
     chance = random.Random(1)
-    incidents = [{"id": f"é{index}", "text": chance.randbytes(200).hex()} for index in range(1000)]
+    jobs = {f"é{index}": JobRecord(jobset=chance.randbytes(200).hex()) for index in range(1000)}
+    state = CouncilState()
+    changes = StateChanges(state)
+    state.jobs = jobs
     for index in range(6):
-        del incidents[index * 7]
-        incidents[-index]["text"] = 'changed {"id":'
-        incidents.insert(index * 100, {"id": "new"})
-        state = bytes(encoded({"incidents": incidents, "fence": index}))
-        await commit(ledger, index, council=state)
-        assert (await ledger.leader_state()).council == state
+        del state.jobs[f"é{index * 7}"]
+        state.job("é999").jobset = f'changed "{index}'
+        state.job(f"new{index}")
+        whole, rows = changes.take(())
+        await commit(ledger, index, council=whole, council_rows=rows)
+        assert decode_state((await ledger.leader_state()).council) == state
     entries, _ = await ledger._etcd.read(ledger._key("log", ""))
     assert [len(entry.value) < 2000 for entry in entries] == [False, *[True] * 5]
     late = EtcdLedger(section)
     await late.open()
     try:
-        assert (await late.leader_state()).council == state
+        assert decode_state((await late.leader_state()).council) == state
     finally:
         await late.close()
 

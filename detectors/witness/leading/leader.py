@@ -7,6 +7,7 @@ council and starts again from the ledger.
 """
 
 import asyncio
+import uuid
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -23,7 +24,8 @@ from detectors.core.leader.incidents.quorum import WITNESS_SECONDS
 from detectors.core.leader.orders.gate import FENCE_LEAD_MAX
 from detectors.core.leader.orders.pages import Mute
 from detectors.core.leader.scheduler_view import SchedulerView, SchedulerViews
-from detectors.core.leader.stored_state import decode_state, encode_state
+from detectors.core.leader.state_changes import StateChanges, join_rows
+from detectors.core.leader.stored_state import decode_state
 from detectors.ledger.incident_record import IncidentRecord, RecoveryMilestones, read_records
 from detectors.ledger.protocol import (
     SCHEDULER_VIEW,
@@ -77,14 +79,11 @@ _IN_MEMORY = "the restart does not wait for the disk: every rank's state is in i
 POLL_SECONDS = 0.25
 #: A turn takes no further votes after this time, so that what is most urgent is committed soon, and
 #: the lease is renewed in time however many faults there are. Seconds. It is longer where a commit
-#: takes long, because each one writes the whole state of the council: at most a sixth of the lease.
+#: takes long: at most a sixth of the lease.
 ROUND_SECONDS = 0.2
-#: With a larger state, results of deliveries are looked for only this often, seconds.
-LARGE_STATE_BYTES = 1 << 20
-RESULTS_SECONDS = 1.0
-#: Such a state is committed for bookkeeping alone at this rate, but at least this often, seconds.
-STATE_BYTES_A_SECOND = 1 << 20
-BOOKKEEPING_SECONDS_MAX = 4.0
+#: A large state is committed for bookkeeping alone only this often, seconds: each commit wakes all
+#: its readers. Results of deliveries are then looked for as often.
+BOOKKEEPING_SECONDS = 1.0
 #: Times of a recovery alone cause a commit only this often, seconds: each rank moves the time at
 #: which the last one was restored.
 MILESTONES_SECONDS = 1.0
@@ -305,7 +304,10 @@ class Leader:
         self._heartbeat_seconds = heartbeat_seconds
         self.fleet = self._council_fleet = fleet
         self._council: CouncilLike | None = None
-        #: The council's state as the ledger has it.
+        self._changes = StateChanges(CouncilState())
+        #: Names the state that was last written whole.
+        self._council_id = ""
+        #: The council's state as it was last given to the ledger; empty: not joined yet.
         self._stored = b""
         #: Positions in the ledger up to which votes and jobs were read.
         self._votes_read = 0
@@ -333,7 +335,6 @@ class Leader:
         #: How far a job's fence may be ahead of the clock; more if the ledger's already was.
         self._fence_lead_max = FENCE_LEAD_MAX
         self._turn_seconds = ROUND_SECONDS
-        self._results_due = float("-inf")
         self._recovery_times_due = float("-inf")
         self._bookkeeping_due = float("-inf")
         #: Changes of incidents that a sweep counts, which wait for the next commit.
@@ -369,7 +370,10 @@ class Leader:
 
     def known(self) -> tuple[CouncilView, Mapping[str, IncidentRecord]] | None:
         """Return the committed state and the incidents; None if this witness does not lead."""
-        return (read_leader_state(self._stored), self._records) if self.leading else None
+        if not self.leading:
+            return None
+        self._stored = self._stored or join_rows(self._changes.rows) or self._changes.whole
+        return read_leader_state(self._stored), self._records
 
     def expired_jobs(self, is_gone: Callable[[str, float], bool]) -> list[JobState]:
         """Return the jobs whose records can go; none unless this witness leads."""
@@ -488,7 +492,8 @@ class Leader:
         self._fence_lead_max = max(FENCE_LEAD_MAX, fence - clock_fence)
         council = self._make_council(decode_state(state.council) if state.council else None, fence)
         self._council_fleet = self.fleet
-        self._stored = encode_state(council.state)
+        self._changes = StateChanges(council.state)
+        self._stored = b""
         self._records = read_records(
             await self._ledger.incidents(RECORDS_MAX + len(council.state.incidents))
         )
@@ -566,7 +571,7 @@ class Leader:
             this_round.decisions
             or this_round.commands
             or this_round.effects
-            or now >= self._results_due
+            or now >= self._bookkeeping_due
         ):
             this_round.results = await self._read_results(this_round.effects)
         for result in this_round.results:
@@ -588,20 +593,22 @@ class Leader:
         is_due = has_news or (has_times and now >= self._recovery_times_due)
         is_due = is_due or (self._holds_page and not self.awaits_deliverer)
         if is_due or now >= self._bookkeeping_due:
-            state = self._encoded(council)
-            if is_due or this_round.decisions or state != self._stored:
-                await self._commit(council, state, this_round)
+            changes = self._take_changes(council, this_round.decisions)
+            if is_due or this_round.decisions or any(changes):
+                await self._commit(council, *changes, this_round)
             self._counted = []
-            if len(state) > LARGE_STATE_BYTES:
-                seconds = min(len(state) / STATE_BYTES_A_SECOND, BOOKKEEPING_SECONDS_MAX)
-                self._results_due = self._clock.monotonic() + RESULTS_SECONDS
-                self._bookkeeping_due = self._clock.monotonic() + seconds
+            if self._changes.rows:
+                self._bookkeeping_due = self._clock.monotonic() + BOOKKEEPING_SECONDS
 
-    def _encoded(self, council: CouncilLike) -> bytes:
-        """Return the council's state with the commands in force, whose end it must learn of."""
+    def _take_changes(
+        self, council: CouncilLike, decisions: list[Decision]
+    ) -> tuple[bytes | None, dict[str, str]]:
+        """Return those of the state, with the commands in force, whose end it must learn of."""
         in_force = self._in_force.values()
         council.state.commands = [(control.kind, control.key, control.body) for control in in_force]
-        return encode_state(council.state)
+        return self._changes.take(
+            change.incident for change in decisions if isinstance(change, IncidentChange)
+        )
 
     async def _count_votes(self, council: CouncilLike, this_round: LeaderRound, now: float) -> None:
         """Give waiting votes to the council for one turn; few of them while a job waits."""
@@ -677,8 +684,16 @@ class Leader:
             for decision, detail in effects.items()
         ]
 
-    async def _commit(self, council: CouncilLike, state: bytes, this_round: LeaderRound) -> None:
+    async def _commit(
+        self,
+        council: CouncilLike,
+        state: bytes | None,
+        rows: dict[str, str],
+        this_round: LeaderRound,
+    ) -> None:
         """Write a turn in one transaction, then count and log it."""
+        if state is not None:
+            self._council_id = uuid.uuid4().hex
         now = self._clock.monotonic()
         writes = LedgerWrites(
             self._state,
@@ -729,12 +744,15 @@ class Leader:
             waits_extended=this_round.waits.extended,
             waits_ended=this_round.waits.ended,
             council=state,
+            council_rows=rows,
+            council_id=self._council_id,
         )
         await self._ledger.commit(commit, self.holder)
         took = self._clock.monotonic() - now
         self._turn_seconds = min(max(ROUND_SECONDS, 2 * took), self._lease_seconds / 6)
         self.commits += 1
-        self._stored = state
+        if state or rows:
+            self._stored = b""
         self._after_commit(writes, this_round)
         if self.commits % VERDICTS_COMMITS == 0:
             verdicts = (await self._ledger.leader_state()).verdicts

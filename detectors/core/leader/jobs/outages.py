@@ -65,20 +65,20 @@ StopTest = Callable[[JobStop], bool]
 
 
 class Outages:
-    """The jobs that are down.
-
-    Attributes:
-        jobs: by key.
-    """
+    """The jobs that are down."""
 
     def __init__(self, lifecycle: IncidentLifecycle, nodes: NodeTable) -> None:
         self._nodes = nodes
-        self.jobs = lifecycle.store.known.outages
         self._lifecycle = lifecycle
         self._quorum = lifecycle.quorum
         self._store = lifecycle.store
         self._known = lifecycle.store.known
         self._policy = lifecycle.store.policy
+
+    @property
+    def jobs(self) -> dict[str, Outage]:
+        """The outages, by the keys of their jobs."""
+        return self._known.outages
 
     def of(self, state: JobState) -> Outage | None:
         """Return the outage of a job's present attempt, also one that was given up."""
