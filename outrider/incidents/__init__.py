@@ -220,13 +220,17 @@ class CrashLoop(msgspec.Struct, frozen=True, kw_only=True):
     committed: int = -1
 
 
-class SweepFailures(msgspec.Struct, frozen=True, kw_only=True):
-    """How many jobs of one name and owner have `failed` alike; the last one at `last_t`."""
+class SweepFailures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How many jobs of one name and owner have `failed` alike; the last one at `last_t`.
+
+    `is_certain`: a job other than the first is known not to have been cancelled.
+    """
 
     name: str
     owner: str
     failed: int
     last_t: float
+    is_certain: bool = False
 
 
 class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):

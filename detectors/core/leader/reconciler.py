@@ -87,6 +87,9 @@ class Reconciler:
             elif store.just_closed:
                 incident = store.just_closed.pop()
                 self._nodes.note_closed(incident, now)
+                decisions += self._jobs.sweeps.note_closed(
+                    incident, self._nodes.table.schedulers, now
+                )
                 self._note_jobs(incident)
                 decisions += self._refresh_nodes(incident, now)
             elif (incident := waiting.popleft()).confirmed_t is not None:

@@ -270,6 +270,11 @@ class SchedulerViews:
         keys = self._jobs | before._jobs
         return [key for key in keys if self._jobs.get(key) != before._jobs.get(key)]
 
+    def has_stopped(self, state: JobState) -> bool:
+        """Return whether a person or its scheduler has ended a job's ranks on purpose."""
+        job = self.job(state)
+        return job is not None and (job.state == "cancelled" or job.is_evicted)
+
     def is_awaited(self, state: JobState) -> bool:
         """Return whether a scheduler has yet to say what has become of a job."""
         job = self.job(state)

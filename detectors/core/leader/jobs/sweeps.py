@@ -1,15 +1,19 @@
 """Count the failed programs of an array or a sweep in the incident of the first one.
 
 Each failure still has an incident in the council, because a broken GPU may yet explain it. But
-only the first is published, and it stays open while further tasks fail.
+only the first is published, and it stays open while further tasks fail. A task that its
+scheduler then reports as cancelled is taken out of the count.
 """
 
 from typing import Final
+
+from msgspec.structs import replace
 
 from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.sweep_names import RecentSweeps, SweepJob, sweep_job
 from detectors.core.leader.incidents.causality import is_program_error
 from detectors.core.leader.incidents.incident_store import IncidentStore
+from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.incidents import Decision, Incident, State, SweepFailures
 
 #: The incident of a sweep is over when no task has failed for so long, seconds.
@@ -57,12 +61,23 @@ class Sweeps:
             return []
         incident.details.counted_in = first.id
         self._store.counted_t = now
-        failed = sweep.failed + 1
-        first.details.sweep = SweepFailures(name=name, owner=owner, failed=failed, last_t=now)
-        own_text = first.explanation.removesuffix(count_text(sweep))
-        first.explanation = own_text + count_text(first.details.sweep)
-        has_doubled = failed.bit_count() == 1
-        return [first.change(now, "confirmed")] if has_doubled else []
+        return _recounted(first, sweep, sweep.failed + 1, now)
+
+    def note_closed(
+        self, counted: Incident, schedulers: SchedulerViews, now: float
+    ) -> list[Decision]:
+        """Take a job that was cancelled out of its sweep's count. Any other has surely failed."""
+        first = self._store.open.get(counted.details.counted_in or "")
+        if first is None or (sweep := first.details.sweep) is None:
+            return []
+        state = self._store.cluster.jobs.get(counted.subject.job or "")
+        if state is None or not schedulers.has_stopped(state):
+            first.details.sweep = replace(sweep, is_certain=True)
+            return []
+        decisions = _recounted(first, sweep, sweep.failed - 1, now)
+        if first.details.is_sweep or first.jobs:
+            return decisions
+        return self._store.close(first, State.RESOLVED, f"{sweep.name} was cancelled", now)
 
     def follow(self, first: Incident, now: float) -> list[Decision]:
         """Close the incident of a sweep whose tasks have stopped failing."""
@@ -70,6 +85,14 @@ class Sweeps:
         if sweep is None or now < sweep.last_t + SWEEP_SECONDS:
             return []
         return self._store.close(first, State.RESOLVED, "no further one has failed", now)
+
+
+def _recounted(first: Incident, before: SweepFailures, failed: int, now: float) -> list[Decision]:
+    """Change the count of an incident, and publish it at each power of two."""
+    first.details.sweep = replace(before, failed=failed, last_t=now)
+    own_text = first.explanation.removesuffix(count_text(before))
+    first.explanation = own_text + count_text(first.details.sweep)
+    return [first.change(now, "confirmed")] if failed.bit_count() == 1 else []
 
 
 def _sweep_job(state: JobState) -> SweepJob:

@@ -32,13 +32,14 @@ def _is_schedulers_turn(
 ) -> bool:
     """Return whether an exit waits for the scheduler to say if it has ended the job itself.
 
-    Launchers know that without asking.
+    Launchers know that without asking. A sweep whose first job has left waits for another's word.
     """
+    if (sweep := incident.details.sweep) and incident.subject.job not in incident.jobs:
+        return not sweep.is_certain
     state = store.cluster.jobs.get(incident.subject.job or "") if is_exit(incident) else None
     if state is None or state.job.launcher or state.attempt != incident.jobs.get(state.key):
         return False
-    job = schedulers.job(state)
-    if job is not None and (job.state == "cancelled" or job.is_evicted):
+    if schedulers.has_stopped(state):
         return True  # the job controller closes the incident
     return schedulers.is_still_awaited(state, now - incident.opened_t)
 
