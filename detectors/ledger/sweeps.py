@@ -6,9 +6,13 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Final
 
+import msgspec
+from msgspec.structs import replace
+
 from detectors.core.cluster.sweep_names import SWEEP_JOBS_MIN, SweepJob, sweep_job, sweep_names
 from detectors.core.leader.scheduler_view import ListedJob
-from detectors.ledger.views import JobStatus
+from detectors.ledger.protocol import StoredIncident
+from detectors.ledger.views import JobStatus, read_view
 from outrider.incidents import PROGRAM_FAILED
 from outrider.signals import JobOwner
 
@@ -78,6 +82,31 @@ def split_sweeps(
     counted = {id(job) for sweep in sweeps for job in sweep.jobs}
     single = {label: job for label, job in jobs.items() if id(job) not in counted}
     return single, [other for other in listed if id(other) not in counted], sweeps
+
+
+class _Counted(msgspec.Struct):
+    counted_in: str | None = None
+
+
+class _Record(msgspec.Struct):
+    extra: _Counted = msgspec.field(default_factory=_Counted)
+
+
+def fold_incidents(incidents: Iterable[StoredIncident]) -> list[StoredIncident]:
+    """Return one incident for those that share its notice, with their states as `others`."""
+    by_id = {incident.incident: incident for incident in incidents}
+    groups: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for name, incident in by_id.items():
+        first = read_view(_Record, incident.json).extra.counted_in or ""
+        if first in by_id:
+            groups[first][incident.state] += 1
+        else:
+            groups.setdefault(name, Counter())
+    for name, others in groups.items():
+        if others:
+            record = msgspec.json.decode(by_id[name].json) | {"others": others}
+            by_id[name] = replace(by_id[name], json=msgspec.Raw(msgspec.json.encode(record)))
+    return [by_id[name] for name in groups]
 
 
 def _is_awaited(job: JobStatus | ListedJob) -> bool:

@@ -126,7 +126,7 @@ class DetailsView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details": "extra"}):
-    """One incident. `history` and `actions` are absent in lists."""
+    """One incident. Lists have no `history` and `actions`; `others`: see `fold_incidents`."""
 
     incident: str = ""
     fault: str = ""
@@ -154,6 +154,7 @@ class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details":
     false_alarm: str | None = None
     history: tuple[HistoryLine, ...] = ()
     actions: tuple[DeliveryView, ...] = ()
+    others: dict[str, int] = {}
 
     @property
     def needs_attention(self) -> bool:

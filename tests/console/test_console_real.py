@@ -381,6 +381,17 @@ def test_a_node_has_charts_of_its_errors(operator: User) -> None:
 
 
 @pytest.mark.slow
+def test_tasks_that_share_a_notice_are_one_row_unless_searched(
+    chromium: Any, stage: ConsoleSite
+) -> None:
+    stage.put(make_incident(1), *(make_incident(at, extra={"counted_in": ONE}) for at in (2, 3)))
+    person = User(chromium, stage.urls[0]).log_in(VIEWER)
+    person.go("#/incidents").sees("1 found")
+    person.find("#search").send_keys("fell off")
+    assert person.sees("3 found")
+
+
+@pytest.mark.slow
 def test_the_audit_is_filtered_by_kind_text_and_time(operator: User, stage: ConsoleSite) -> None:
     stage.audit({"who": "ada", "what": "ack", "wall": "2020-01-01T00:00:00.000Z"})
     operator.go("#/audit").sees("4 found")

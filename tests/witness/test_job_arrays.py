@@ -16,16 +16,25 @@ from detectors.core.leader.jobs import job_controller
 from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE
 from detectors.core.leader.jobs.successors import SIBLINGS_MAX, Successors
 from detectors.core.leader.jobs.sweeps import SWEEP_SECONDS
-from detectors.core.leader.scheduler_view import ListedJob
+from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob, SchedulerView
 from detectors.core.leader.stored_state import decode_state, encode_state
 from detectors.ledger.etcd import FOLD_ENTRIES
 from detectors.ledger.etcd_replica import Replica, commit_entry, pack, unpack
-from detectors.ledger.protocol import Commit, ConflictError, LedgerError, TooLargeError
+from detectors.ledger.protocol import (
+    SCHEDULER_VIEW,
+    Commit,
+    ConflictError,
+    Control,
+    LedgerError,
+    TooLargeError,
+    encode_body,
+)
+from detectors.ledger.sweeps import fold_incidents
 from detectors.ledger.views import JobStatus, StatusView, read_view
 from detectors.witness.engine_runner import JOBS_AT_ONCE, SET_ASIDE_SECONDS
 from detectors.witness.leading.leader import BOOKKEEPING_SECONDS
 from drills.harness.settings import node_settings
-from outrider.cli.operators.terminal_output import print_status
+from outrider.cli.operators.terminal_output import incident_text, print_status
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import JobOutage, Vote
 from outrider.model.site_health import HealthCheck
@@ -100,6 +109,14 @@ class Site:
     async def conditions(self):
         state = decode_state((await self.witness.ledger.leader_state()).council)
         return Counter(job.condition.reason_code for job in state.jobs.values())
+
+    async def answer(self, states):
+        jobs = {
+            f"slurm-{task + 100}": ScheduledJob(state=state, launch=str(task + 100), attempt=1)
+            for task, state in states.items()
+        }
+        body = encode_body(SchedulerView(name="slurm", jobs=jobs, has_backlog=True))
+        await self.witness.ledger.put_control(Control(kind=SCHEDULER_VIEW, key="slurm", body=body))
 
     async def health(self):
         return (await self.witness.health.verdict()).state_of(HealthCheck.LEDGER)
@@ -205,6 +222,26 @@ async def test_the_failures_of_a_sweep_are_one_incident_with_their_count(site):
     assert other.subject.job == "slurm-140" and "jobs of" not in other.explanation
 
 
+@pytest.mark.parametrize("order", [range(20), range(19, -1, -1)], ids=["oldest", "newest"])
+@pytest.mark.parametrize("failed", [(), (0,), (7, 8)])
+async def test_tasks_that_a_cancel_has_killed_are_not_counted_as_failed(site, order, failed):
+    await site.answer({})
+    site.start(range(20))
+    await site.wait(1)
+    site.end(range(20), -9)
+    answers = {}
+    for task in order:
+        await site.wait(1, 3.0)
+        answers[task] = "failed" if task in failed else "cancelled"
+        await site.answer(answers)
+    await site.wait(20, 3.0)
+    await site.wait(12, SWEEP_SECONDS / 10)
+    assert len(site.notices()) == bool(failed)
+    (incident,) = await site.witness.ledger.incidents()
+    assert incident.state == "resolved"
+    assert "20 jobs" not in incident.view().explanation
+
+
 @pytest.mark.parametrize(
     ("name", "scheduler_name", "shown"),
     [("lr0.{}", "gpt2", "gpt2"), ("", "lr1e-{0}_s{0}", "lr*_s*"), ("trial-{}", "", "trial-*")],
@@ -242,6 +279,8 @@ async def test_restarted_tasks_share_a_notice_for_each_reason_and_each_gets_its_
     assert len(site.series("outrider_incident_open")) == 1
     assert site.series("outrider_sweep_jobs") == {("scan", "ada", "recovering"): 30}
     assert site.series("outrider_training_state") == {}
+    (row,) = fold_incidents(await site.witness.ledger.incidents())
+    assert "more of its sweep: 29 recovering" in incident_text(row.view())
 
     await site.wait(20, 20.0)  # no restart has an effect
     assert len(site.notices()) == 2

@@ -164,6 +164,21 @@ async def test_finds_a_state_behind_any_number_of_others(client, ledger, monkeyp
         assert [incident["incident"] for incident in await answer.json()] == ["a"]
 
 
+async def test_a_folded_sweep_leaves_room_for_older_incidents(client, ledger) -> None:
+    await write(ledger, "gpu", "first", "a", "b")
+    count = (
+        "UPDATE incidents SET picture = CAST(json_set(CAST(picture AS TEXT), '$.extra',"
+        " json_object('counted_in', 'first')) AS BLOB) WHERE incident IN ('a', 'b')"
+    )
+    await ledger._write(lambda database: database.execute(count), "NORMAL")
+    for query, rows in (
+        ("", [("b", None), ("a", None)]),
+        ("&fold=sweeps", [("first", {"confirmed": 2}), ("gpu", None)]),
+    ):
+        async with client.get(f"/v1/incidents?limit=2{query}", headers=OPERATOR) as answer:
+            assert [(row["incident"], row.get("others")) for row in await answer.json()] == rows
+
+
 async def test_refuses_an_unknown_state(client: Client, ledger: SqliteLedger) -> None:
     await write(ledger, "0123abcd99")
     for state, status in (("confirmed", 200), ("refuted", 200), ("confrmed", 400)):

@@ -1,7 +1,7 @@
 // Log-in, navigation, keys, theme, language, and the banner with the state of the connection.
 import { html, render, useEffect, useState } from "./vendor/preact-htm.js";
 import { choose, current, languages, t } from "./i18n.js";
-import { ask, logIn, logOut, run, state, notify, token, useTopics, who } from "./store.js";
+import { ask, listed, logIn, logOut, run, state, notify, token, useTopics, who } from "./store.js";
 import { FleetPage } from "./fleet.js";
 import { Decide, IncidentPage, IncidentsPage } from "./incidents.js";
 import { JobPage, JobsPage } from "./jobs.js";
@@ -55,7 +55,7 @@ const Missing = () => html`<h1>${t("Not found")}</h1><p><a href="#/">${t("Fleet"
 function Header({ section, help }) {
   useTopics("status", "incidents");
   const { status } = state;
-  const open = [...state.incidents.values()].filter((incident) => ["confirmed", "acting", "recovering"].includes(incident.state) && incident.response !== "watch").length;
+  const open = listed().filter((incident) => ["confirmed", "acting", "recovering"].includes(incident.state) && incident.response !== "watch").length;
   const [drills] = useAnswer(() => ask("/console/api/drills"), state.phase);
   const menu = MENU.filter(([page]) => page !== "drills" || drills?.length || section === page);
   return html`<header>

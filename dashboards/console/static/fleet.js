@@ -1,7 +1,7 @@
 // The start page: what needs an operator, fleet map, legend, open incidents, unhealthy nodes.
 import { html, useState } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
-import { ask, isOpen, state, useTopics } from "./store.js";
+import { ask, isOpen, listed, state, useTopics } from "./store.js";
 import { Coverage, isComplete } from "./coverage.js";
 import { FleetMap, JOB_COLOURS } from "./map.js";
 import { Line, sorted } from "./incidents.js";
@@ -106,7 +106,7 @@ function CoverageNow() {
 
 function OpenNow() {
   useTopics("status");
-  const open = sorted([...state.incidents.values()].filter(isOpen));
+  const open = sorted(listed().filter(isOpen));
   if (!open.length) return html`<p class=${isComplete(state.status.coverage) && !brokenNodes() ? "good" : "soft"}>${t("no open incidents")}</p>`;
   return html`<ul class="lines">${open.slice(0, 12).map((incident) => html`<${Line} key=${incident.incident} incident=${incident} />`)}</ul>
     ${open.length > 12 ? html`<p><a href="#/incidents">${t("all {n} open incidents", { n: open.length })}</a></p>` : null}`;
@@ -114,7 +114,7 @@ function OpenNow() {
 
 /** The incidents that have led to an alert or an action, and have ended since yesterday. */
 function LastDay() {
-  const ended = [...state.incidents.values()].filter((incident) => incident.state === "resolved" && incident.response !== "watch" && Date.parse(incident.wall) / 1000 > since(DAY_SECONDS));
+  const ended = listed().filter((incident) => incident.state === "resolved" && incident.response !== "watch" && Date.parse(incident.wall) / 1000 > since(DAY_SECONDS));
   if (!ended.length) return null;
   return html`<section aria-labelledby="last-day"><h2 id="last-day">${t("Resolved in the last 24 hours")}</h2>
     <ul class="lines">${sorted(ended).slice(0, ENDED_MAX).map((incident) => html`<${Line} key=${incident.incident} incident=${incident} />`)}</ul>

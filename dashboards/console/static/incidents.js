@@ -3,7 +3,7 @@ import { html, useEffect, useRef, useState } from "./vendor/preact-htm.js";
 import { fillIn } from "./commands.js";
 import { Coverage, isComplete } from "./coverage.js";
 import { faultText, t } from "./i18n.js";
-import { ask, isOpen, keep, OPEN, state, notify, useTopics, who } from "./store.js";
+import { ask, isOpen, keep, listed, OPEN, state, notify, useTopics, who } from "./store.js";
 import { counterEvidence, isOutOfService, nextSteps, votesOf, waitsForApproval } from "./explanations.js";
 import { Timeline } from "./timeline.js";
 import { actionText, IncidentChip, link, Prose, Range, since, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
@@ -34,7 +34,7 @@ export function IncidentsPage() {
   const [older, setOlder] = useState("");
   const [range, setRange] = useState(0);
   const asked = query.trim().toLowerCase();
-  const found = sorted([...state.incidents.values()].filter((incident) =>
+  const found = sorted((asked ? [...state.incidents.values()] : listed()).filter((incident) =>
     (!range || isOpen(incident) || Date.parse(incident.wall) / 1000 >= since(range))
     && (filter === "all" || (filter === "open" ? isOpen(incident) : incident.state === filter)) && (!asked || haystack(incident).includes(asked))));
   const more = async () => {

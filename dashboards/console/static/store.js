@@ -241,6 +241,12 @@ export function keep(incidents, older = false) {
 export const OPEN = ["suspected", "confirmed", "acting", "recovering"];
 export const isOpen = (incident) => OPEN.includes(incident.state);
 
+/** The incidents that have rows: of a sweep's tasks, the one that counts the others. */
+export const listed = () => [...state.incidents.values()].filter((incident) => {
+  const first = state.incidents.get(incident.extra?.counted_in);
+  return !first || isOpen(first) !== isOpen(incident);
+});
+
 async function onHello(hello, base) {
   state.base = base;
   state.role = hello.role;

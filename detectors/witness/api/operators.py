@@ -24,6 +24,7 @@ from detectors.ledger.protocol import (
     StoredIncident,
     encode_body,
 )
+from detectors.ledger.sweeps import fold_incidents
 from detectors.ledger.views import (
     CouncilView,
     HistoryLine,
@@ -108,10 +109,11 @@ def add_routes(
             raise Refusal(400, "format", f"state: {wanted!r} is not one of {', '.join(State)}")
         limit = int(number(request, "limit", 200, 1, LISTED_MAX))
         scope = routes.scope(request)
-        found = await ledger.incidents(
-            limit if scope.is_site else LISTED_MAX, state=wanted or "", **_period(request)
-        )
+        folds = "fold" in request.query
+        read_max = limit if scope.is_site and not folds else LISTED_MAX
+        found = await ledger.incidents(read_max, state=wanted or "", **_period(request))
         chosen = [incident for incident in found if scope.is_touched_by(incident.json)]
+        chosen = fold_incidents(chosen) if folds else chosen
         return answer([with_approval(incident, policy) for incident in chosen[:limit]])
 
     async def incident(request: web.Request) -> web.Response:

@@ -344,7 +344,10 @@ def incidents(
     if incident:
         found = [client.get(f"/v1/incidents/{incident}")]
     else:
-        found = client.get("/v1/incidents", state=state, limit=limit, since=begin, until=end)
+        fold = None if as_json else "sweeps"
+        found = client.get(
+            "/v1/incidents", state=state, limit=limit, since=begin, until=end, fold=fold
+        )
         _note_limit(len(found), limit, since or until)
     if as_json:
         for entry in found:

@@ -284,6 +284,9 @@ def incident_text(incident: IncidentView) -> Text:
     for line in (subject, incident.explanation):
         if line:
             text.append(f"\n    {plain(line)}")
+    if incident.others:
+        counts = ", ".join(f"{count:,} {state}" for state, count in incident.others.items())
+        text.append(f"\n    more of its sweep: {plain(counts)}; `--json` lists each")
     if incident.approval is not None:
         text.append(f"\n    {plain(_approval(name, incident.approval))}", style="bold yellow")
     if incident.acknowledged:
