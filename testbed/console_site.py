@@ -37,7 +37,7 @@ from outrider.base.system.clock import SystemClock
 from outrider.config.console import ConsoleSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
-from outrider.config.security import SecuritySection
+from outrider.config.security import SecuritySection, Team
 from outrider.config.site import Config, SiteSection
 from outrider.config.witness import Member, WitnessSection
 from outrider.model.fleet import Fleet, Job, Node
@@ -47,6 +47,8 @@ from outrider.signals import Signal
 from testbed.stored_incidents import incident_write
 
 VIEWER, OPERATOR, AGENT = "5e" * 16, "0f" * 16, "a9" * 16
+#: Of the team that has the job `llama`.
+TEAM_OPERATOR = "7c" * 16
 #: The longest possible lease; each write renews it.
 LEASE_SECONDS = 60.0
 #: For a browser that shows the console and asks nothing of the network.
@@ -233,7 +235,13 @@ class ConsoleSite:
             },
             None,
         )
-        access = Access({Role.VIEWER: (VIEWER,), Role.OPERATOR: (OPERATOR,), Role.AGENT: (AGENT,)})
+        (token := self.folder / "team-token").touch(0o600)
+        token.write_text(TEAM_OPERATOR)
+        team = Team(name="llm", jobs=("llama",), operator_token_file=str(token))
+        tokens = {Role.VIEWER: VIEWER, Role.OPERATOR: OPERATOR, Role.AGENT: AGENT}
+        access = Access(
+            {role: (own,) for role, own in tokens.items()}, section=SecuritySection(teams=(team,))
+        )
 
         async def status() -> SiteStatus:
             controls: list[Control] = await self.ledger.controls()

@@ -64,6 +64,7 @@ LETTERS: Final[dict[str, str]] = {
 
 class _Jobs(msgspec.Struct, frozen=True):
     jobs: msgspec.Raw | UnsetType = UNSET
+    job_keys: msgspec.Raw | UnsetType = UNSET
     counted_in: msgspec.Raw | UnsetType = UNSET
 
 

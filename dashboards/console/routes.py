@@ -18,12 +18,23 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import web
 
-from dashboards.console.feed import Feed, FeedHello, Update, event, incident_summary
+from dashboards.console.feed import (
+    Feed,
+    FeedHello,
+    IncidentListItem,
+    Update,
+    event,
+    incident_summary,
+)
+from detectors.ledger.incident_record import iso, read_records
+from detectors.ledger.protocol import StoredIncident
 from detectors.ledger.sweeps import split_sweeps
 from detectors.ledger.views import JobLine, JobStatus, read_leader_state
 from detectors.prometheus.exporter_gaps import NEVER_SEEN, seen_faults, unseen_faults
-from detectors.witness.api.operators import WALL_MAX, list_incidents
+from detectors.witness.api.operators import WALL_MAX, find_incident, list_incidents
 from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, number
+from detectors.witness.history.job_time import UsageInterval
+from detectors.witness.history.report import EARLY_SECONDS, OTHER_CAUSES, with_causes
 from detectors.witness.status.recent_state import JobEvent, JobHistory
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook
@@ -41,6 +52,8 @@ from outrider.signals import Signal, SignalData, Subject, json_number
 SLOTS_MAX: Final = 200_000
 #: The newest intervals of a job's time line.
 INTERVALS_MAX: Final = 2_000
+#: The newest incidents that are searched for their causes.
+CAUSES_MAX: Final = 2_000
 _CONTENT_TYPES: Final = {
     ".html": "text/html; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
@@ -140,7 +153,8 @@ def _add_stream(routes: HttpRoutes, feed: Feed, build: str, witnesses: list[str]
             }
         )
         scope = routes.scope(request)
-        role = "viewer" if routes.scope(request, Role.OPERATOR).teams == () else "operator"
+        operated = routes.scope(request, Role.OPERATOR)
+        role = "operator" if operated.is_site else "team_operator" if operated.teams else "viewer"
 
         def encoded(message: Update) -> bytes:
             shown = message.within(scope).without_sweeps()
@@ -227,6 +241,14 @@ def _add_incidents(routes: HttpRoutes) -> None:
         )
         return answer([incident_summary(incident) for incident in found])
 
+    async def may_act(request: web.Request) -> web.StreamResponse:
+        operated = routes.scope(request, Role.OPERATOR)
+        if name := request.query.get("incident"):
+            found = await find_incident(routes.ledger, name, routes.scope(request))
+            return answer(operated.owns(found.view()))
+        return answer(operated.has_job(name_of(request.query.get("job", ""))))
+
+    routes.add("GET", "/console/api/may-act", may_act, Role.VIEWER, teams=True)
     routes.add("GET", "/console/api/faults", faults, Role.VIEWER, teams=True)
     routes.add("GET", "/console/api/incidents", incidents, Role.VIEWER, teams=True)
 
@@ -311,7 +333,13 @@ def _add_jobs_and_nodes(routes: HttpRoutes) -> None:
     async def intervals(request: web.Request) -> web.StreamResponse:
         since = number(request, "since", 0, 0, WALL_MAX)
         found, _ = await routes.leader_history.intervals(since, asked_job(request).key)
-        return answer(found[-INTERVALS_MAX:])
+        found = found[-INTERVALS_MAX:]
+        stops = [interval for interval in found if interval.use in OTHER_CAUSES]
+        stored = []
+        if stops:
+            earliest = iso(stops[0].begin - EARLY_SECONDS)
+            stored = await routes.ledger.incidents(CAUSES_MAX, since=earliest)
+        return answer(await asyncio.to_thread(_interval_lines, found, stored))
 
     async def job(request: web.Request) -> web.StreamResponse:
         history = asked_job(request)
@@ -393,6 +421,32 @@ def _add_drill_reports(routes: HttpRoutes, root: Path) -> None:
 
     routes.add("GET", "/console/api/drills", reports, Role.VIEWER)
     routes.add("GET", "/console/api/drill", report, Role.VIEWER)
+
+
+class IntervalLine(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An interval of a job's time line, with the incident to which the report books it."""
+
+    begin: float
+    end: float
+    gpus: float
+    use: str
+    cause: IncidentListItem | None = None
+
+
+def _interval_lines(
+    intervals: list[UsageInterval], stored: list[StoredIncident]
+) -> list[IntervalLine]:
+    rows = {row.incident: row for row in stored}
+    return [
+        IntervalLine(
+            part.begin,
+            part.end,
+            part.gpus,
+            part.use,
+            incident_summary(rows[cause.incident]) if cause else None,
+        )
+        for part, cause in with_causes(intervals, read_records(stored).values())
+    ]
 
 
 def _job_line(history: JobHistory, status: JobStatus) -> JobLine:

@@ -21,6 +21,7 @@ from outrider.signals import Signal
 from testbed.console_site import (
     AGENT,
     OPERATOR,
+    TEAM_OPERATOR,
     VIEWER,
     ConsoleSite,
     fleet_of,
@@ -59,7 +60,7 @@ def fill(stage: ConsoleSite) -> None:
     )
     stage.put(
         make_incident(4, state="recovering", fault="nic.down", restarts={"llama": 2}),
-        make_incident(5, fault="gpu.thermal", response="page"),
+        make_incident(5, fault="gpu.thermal", response="page", repair="none"),
     )
     stage.put(make_incident(6, state="resolved"), make_incident(7, state="refuted"))
     for value in range(60):
@@ -233,11 +234,14 @@ def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSit
     problem = HealthProblem(HealthCheck.JOBS, "failing", "1 job needs a person", "")
     stage.health = SiteHealth("failing", (problem,))
     stage.set_job_down("llama", attempt=2)
-    operator.sees("failing\n1 job needs a person")
     operator.sees("idle GPUs of jobs\n128\nrunning jobs\n0\njobs that are down\n1")
-    assert operator.find("#health.bad").text == "failing"
     operator.find(".t-bad .s-failed")
+    operator.sees("monitoring\nhealthy")
     operator.screenshot("fleet-standing")
+    unpaged = HealthProblem(HealthCheck.PAGER, "failing", "chat gets no alerts", "")
+    stage.health = SiteHealth("failing", (problem, unpaged))
+    operator.sees("monitoring\nfailing\nchat gets no alerts")
+    operator.find("#health.bad")
 
 
 @pytest.mark.slow
@@ -336,7 +340,12 @@ def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
     for number in range(9, 16):
         step(number, 2, 100.0 - 10 * (number - 9))
     opened = datetime.fromtimestamp(began - 295, UTC).isoformat()
-    stage.put(make_incident(1, state="resolved", opened=opened, wall=opened, restarts={"llama": 1}))
+    ended = {"state": "resolved", "opened": opened, "wall": opened, "restarts": {"llama": 1}}
+    ended["times"] = {"confirmed": 100.0, "restart": 100.0}
+    extra = {"incarnation": "a", "state": "resolved", "since": 99.0, "decisive": True}
+    symptom = {"fault": "job.hang", "subject": {"job": "llama"}}
+    stage.put(make_incident(2, **ended, **symptom, extra=extra | {"merged_into": ONE}))
+    stage.put(make_incident(1, **ended, extra=extra))
     person = User(chromium, stage.urls[0]).log_in(VIEWER, at="#/job/llama")
     person.find(".lane a[href='#/node/n00001']")
     row = person.find(".lanes tbody tr:last-child").text
@@ -464,7 +473,7 @@ def test_operator_can_approve_acknowledge_dismiss_and_pause(
     }
     for title, kind in words.items():
         operator.press(kind.replace("_", "-"), f"because {kind}")
-        operator.sees(f"sent: {title}")
+        operator.sees("End maintenance" if kind == "maintenance" else f"sent: {title}")
         (control,) = [control for control in stage.controls() if control.kind == kind]
         assert control.key == ("n00001" if kind == "maintenance" else ONE)
         assert (control.origin.who, control.origin.reason) == ("ada", f"because {kind}")
@@ -491,12 +500,13 @@ def test_operator_can_release_node_and_set_maintenance(operator: User, stage: Co
     operator.find("#do-maintenance")
     operator.go("#/job/llama").sees("Job llama")
     operator.press("maintenance", "a new data set")
-    operator.sees("sent: Maintenance")
+    operator.find("main .s-maintenance")
     found = {(control.kind, control.key) for control in stage.controls()}
-    assert {("release", "n00001"), ("maintenance", "llama")} <= found and (
-        "maintenance",
-        "n00001",
-    ) not in found
+    assert {("release", "n00001"), ("maintenance", "llama")} <= found
+    assert ("maintenance", "n00001") not in found
+    operator.press("maintenance-off", "done")
+    operator.find("#do-maintenance")
+    assert "maintenance" not in {control.kind for control in stage.controls()}
     assert operator.console_errors() == []
 
 
@@ -702,7 +712,7 @@ def test_job_page_names_the_slow_rank_and_restarts_after_confirmation(
     operator.go("#/job/llama").sees("rank 21 worked 0.9 s in step 56, 1.50 times the median")
     operator.press("restart")
     assert operator.sees("Ends all 128 ranks of llama") and stage.controls() == []
-    operator.find("#send-restart").click()
+    operator.find("#why-restart").send_keys("a new data set", Keys.ENTER)
     operator.sees("sent: Restart")
     assert [(control.kind, control.key) for control in stage.controls()] == [("restart", "llama")]
     operator.go("#/node/n00001").sees("GPU temperature")
@@ -751,3 +761,103 @@ def test_an_incident_shows_its_whole_outage_and_commands_for_its_node(
     assert person.sees("ipmitool -H n00001-bmc") and "NODE" not in person.find("pre").text
     assert person.sees("snapshot and restart 4") and person.sees("reboot the node.")
     assert person.sees("restart of llama") and person.sees("imports 8")
+
+
+#: Answers every request whose address contains a text with an error, and notes all commands.
+REFUSE = """
+const [real, part] = [window.fetch, arguments[0]];
+window.posts = [];
+window.fetch = (url, options) => {
+  if (options.method === "POST") posts.push(url);
+  return url.includes(part) ? Promise.reject(new TypeError()) : real(url, options);
+};"""
+
+
+@pytest.mark.slow
+def test_a_command_needs_a_reason_and_is_sent_once(operator: User, stage: ConsoleSite) -> None:
+    stage.quarantine("n00001")
+    operator.go("#/node/n00001").press("release")
+    operator.browser.execute_script(REFUSE, "no such address")
+    send = operator.find("#send-release")
+    send.click()
+    assert operator.browser.execute_script("return posts") == []
+    operator.find("#why-release").send_keys("repaired")
+    operator.browser.execute_script("arguments[0].click(); arguments[0].click()", send)
+    operator.sees("sent: Release")
+    assert operator.browser.execute_script("return posts") == ["/v1/release"]
+
+
+@pytest.mark.slow
+def test_a_team_sees_only_the_buttons_that_it_may_use(chromium: Any, stage: ConsoleSite) -> None:
+    fill(stage)
+    of_job = {"fault": "job.loss_nan", "culprit": "app", "subject": {"job": "llama"}}
+    stage.put(make_incident(8, extra={"jobs": ["llama"]}), make_incident(9, **of_job))
+    person = User(chromium, stage.urls[0]).log_in(TEAM_OPERATOR, at=f"#/incident/{8:012x}")
+    person.sees("What happens next")
+    assert person.count("[id^=do-]") == 0
+    person.go(f"#/incident/{9:012x}").press("ack", "ours")
+    person.sees("sent: Acknowledge")
+    person.go("#/job/llama").find("#do-restart")
+    person.go("#/outrider").sees("Signals received")
+    assert person.count("[id^=do-]") == 0
+
+
+@pytest.mark.slow
+def test_a_search_finds_the_words_on_the_screen_and_outlasts_back(operator, stage):
+    stage.put(make_incident(8, state="resolved", false_alarm="ada"))
+    stage.audit({"who": "ada", "what": "false_alarm", "why": "a test of the BMC"})
+    operator.go("#/incidents").find("#search").send_keys("network port")
+    operator.sees("1 found")
+    operator.find(".line .lead").click()
+    operator.sees("What happens next")
+    operator.browser.back()
+    assert operator.find("#search").get_attribute("value") == "network port"
+    operator.find("#search").send_keys(Keys.BACKSPACE * 12)
+    operator.find("option[value=false_alarm]").click()
+    operator.find(f".lines:not(:has(.line + .line)) a[href$='{8:012x}']").click()
+    operator.sees("What happens next")
+    assert "Repair needed" not in operator.text()
+    operator.go("#/audit").find("#search-audit").send_keys("false alarm")
+    assert operator.sees("1 found")
+
+
+@pytest.mark.slow
+def test_a_failed_load_says_so_and_leaves_no_old_figures(operator: User) -> None:
+    operator.go("#/report").sees("GPU-hours lost by cause")
+    operator.browser.execute_script(REFUSE, "since=")
+    operator.find("#range option[value='3600']").click()
+    operator.sees("No answer from the witness.")
+    assert "GPU-hours lost by cause" not in operator.text()
+    assert operator.go("#/job/llama").sees("Time line: No answer from the witness.")
+
+
+@pytest.mark.slow
+def test_a_token_from_an_input_method_opens_or_is_refused(chromium: Any, stage: ConsoleSite):
+    assert User(chromium, stage.urls[0]).log_in("令牌").sees("This token is not valid.")
+    full_width = "".join(chr(ord(character) + 0xFEE0) for character in VIEWER)
+    assert User(chromium, stage.urls[0]).log_in(full_width).sees("Needs you")
+
+
+@pytest.mark.slow
+def test_a_hung_mount_and_a_fault_during_a_pause_need_an_operator(operator, stage):
+    stage.put(make_incident(1, state="resolved"), make_incident(2, state="resolved"))
+    mount = {"fault": "storage.hang", "culprit": "storage", "repair": "fix_storage"}
+    stage.put(make_incident(8, response="page", explanation="run `df` there", **mount))
+    assert "run df there" in operator.find("#needs-fault-0:has(code)").text
+    of_job = {"fault": "job.loss_nan", "culprit": "app", "subject": {"job": "llama"}}
+    stage.put(make_incident(9, explanation="its loss is NaN", **of_job))
+    operator.press("pause-all", "an upgrade")
+    operator.find("#needs-fault-1")
+    assert "its loss is NaN" in operator.find(".needs").text
+
+
+@pytest.mark.slow
+def test_a_node_shows_its_ports_and_serial_numbers_as_text(operator, stage):
+    gpus = {"gpus": [{"gpu": 0, "serial": "165"}]}
+    stage.send_signal(
+        Signal(t=1.0, kind="gpu_count", node="n00001", value=8, data=gpus),
+        Signal(t=1.0, kind="link", node="n00001", nic="mlx5_0", data={"state": "down"}),
+    )
+    operator.go("#/node/n00001").sees("gpu count")
+    shown = operator.find("#readings").find_element("xpath", "..").get_attribute("textContent")
+    assert "gpu 0, serial 165" in shown and "nic mlx5_0down" in shown

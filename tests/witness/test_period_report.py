@@ -313,3 +313,14 @@ async def test_a_witness_samples_its_coverage_as_it_follows_the_ledger(witness, 
     watched = await witness.history.period_coverage(began, clock.wall())
     assert watched.recorded_seconds == pytest.approx(2 * (OUTAGE_REFRESH_SECONDS + 1))
     assert watched.complete_seconds == 0, "it watches no node"
+
+
+async def test_an_operators_restart_is_no_failure(site):
+    records = [
+        msgspec.structs.replace(record, fault="job.planned_stop") if name == "second" else record
+        for name, record in site.records.items()
+    ]
+    period = Period(site="a", nodes=2, since=0.0, until=site.now, records=records)
+    found = site_report(period, site.history.time.closed, lambda _: None)
+    assert found.total.interruptions == 1
+    assert [cause.cause for cause in found.causes if cause.is_fault] == ["node.lost"]

@@ -1,7 +1,7 @@
 // Log-in, navigation, keys, theme, language, and the banner with the state of the connection.
 import { html, render, useEffect, useState } from "./vendor/preact-htm.js";
 import { choose, current, languages, t } from "./i18n.js";
-import { ask, listed, logIn, logOut, run, state, notify, token, useTopics, who } from "./store.js";
+import { ask, isOpen, listed, logIn, logOut, run, state, notify, token, useTopics, who } from "./store.js";
 import { FleetPage } from "./fleet.js";
 import { Decide, IncidentPage, IncidentsPage } from "./incidents.js";
 import { JobPage, JobsPage } from "./jobs.js";
@@ -55,16 +55,16 @@ const Missing = () => html`<h1>${t("Not found")}</h1><p><a href="#/">${t("Fleet"
 function Header({ section, help }) {
   useTopics("status", "incidents");
   const { status } = state;
-  const open = listed().filter((incident) => ["confirmed", "acting", "recovering"].includes(incident.state) && incident.response !== "watch").length;
+  const open = listed().filter(isOpen).length;
   const [drills] = useAnswer(() => ask("/console/api/drills"), state.phase);
   const menu = MENU.filter(([page]) => page !== "drills" || drills?.length || section === page);
   return html`<header>
     <a class="brand" href="#/"><b>Outrider</b> <span>${text(status.site)}</span></a>
     <nav aria-label=${t("Pages")}>${menu.map(([page, [, title, key]]) => html`<a key=${page} href=${`#/${page}`} aria-current=${page === section ? "page" : undefined} title=${`g ${key}`}>${t(title)}${
-      page === "incidents" && open ? html` <span class=${`count ${status.health?.state === "failing" ? "urgent" : ""}`} aria-label=${t("{n} confirmed", { n: open })}>${open}</span>` : null}</a>`)}</nav>
+      page === "incidents" && open ? html` <span class=${`count ${status.health?.state === "failing" ? "urgent" : ""}`} aria-label=${`${t("Open incidents")}: ${open}`}>${open}</span>` : null}</a>`)}</nav>
     <div class="who">
       <span class=${`mode m-${text(status.mode)}`}>${t(text(status.mode) || "unknown")}</span>
-      ${state.role === "operator" && !status.paused ? html`<${Decide} id="pause-all" title=${t("Pause")} path="/v1/pause" body=${{ on: true }}
+      ${!status.paused ? html`<${Decide} id="pause-all" title=${t("Pause")} path="/v1/pause" body=${{ on: true }}
         what=${t("No actions on jobs or nodes until an operator resumes them. Detection continues.")} />` : null}
       <span class="wide"><${Language} /> <${Theme} /></span>
       <button class="quiet" aria-label=${t("Keys and settings")} onClick=${help}>?</button>

@@ -1,7 +1,7 @@
 // Sentences that explain an incident: what happens next, and what speaks against it.
 import { current, t } from "./i18n.js";
 import { state } from "./store.js";
-import { actionText, clock, text } from "./ui.js";
+import { actionText, clock, isFalseAlarm, text } from "./ui.js";
 
 /** Repairs in the words of `outrider explain`. */
 const REPAIRS = {
@@ -100,20 +100,18 @@ export function nextSteps(incident, history) {
   if (incident.extra && incident.extra.approval) lines.push(t("Approval: {what}", { what: text(incident.extra.approval) }));
   const wasTakenOut = actions.some(([action, last]) => ["quarantine", "drain"].includes(action) && last.state === "done");
   const isReleased = wasTakenOut && incident.state === "resolved" && !isOutOfService(node);
-  if (incident.state !== "refuted" && !isReleased && repairText(incident.repair)) lines.push(repairText(incident.repair));
+  if (incident.state !== "refuted" && !isFalseAlarm(incident) && !isReleased && repairText(incident.repair)) lines.push(repairText(incident.repair));
   return lines;
 }
 
-/** Evidence and votes against the incident, and actions that were refused. */
-export function counterEvidence(incident, history) {
+/** Evidence and votes against the incident. */
+export function counterEvidence(incident) {
   const lines = [];
   for (const piece of incident.evidence || []) if (piece.effect === "veto") lines.push(text(piece.text));
   for (const [name, verdict] of votesOf(incident)) {
     if (verdict === "clear") lines.push(t("{witness} votes clear: it sees no fault.", { witness: name }));
     if (verdict === "abstain") lines.push(t("{witness} abstains: it cannot judge.", { witness: name }));
   }
-  for (const [action, last] of actionStates(history))
-    if (last.state === "refused") lines.push(t("{action} not done: {why}", { action: actionText(action), why: text(last.line.refused) }));
   const layers = incident.layers || [];
   if (layers.length === 1 && incident.state === "suspected") lines.push(t("Only one layer ({layer}) reports it so far; a second one must confirm.", { layer: t(layers[0]) }));
   return lines;

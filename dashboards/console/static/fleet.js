@@ -7,7 +7,7 @@ import { FleetMap, JOB_COLOURS } from "./map.js";
 import { Line, sorted } from "./incidents.js";
 import { NeedsYou } from "./needs.js";
 import { brokenNodes, Training } from "./jobs.js";
-import { Chip, DAY_SECONDS, Empty, LETTERS, link, NodeLink, since, Table, text, Tile, useAnswer, Wait } from "./ui.js";
+import { Chip, DAY_SECONDS, Empty, LETTERS, link, matches, NodeLink, since, Table, text, Tile, useAnswer, useKept, Wait } from "./ui.js";
 
 const UNHEALTHY = Object.keys(LETTERS).filter((letter) => !"aph".includes(letter)).join("");
 const ROWS_MAX = 100;
@@ -21,15 +21,19 @@ const PLACEMENT_MS = 5000;
 export function FleetPage() {
   useTopics("fleet", "states", "incidents");
   const [placement] = useAnswer(() => ask("/console/api/placement"), "placement", PLACEMENT_MS);
+  const [query, setQuery] = useKept("node search", "");
   const fleet = state.fleet;
   if (!fleet) return html`<${Wait} />`;
   const held = holders(placement || {});
   if (!fleet.nodes.length) return html`<h1>${t("Fleet")}</h1>
     <${Empty} why=${t("No nodes are configured. Add them as [[fleet.nodes]] and restart the witnesses, or begin with:")} command="outrider config init" />`;
-  return html`<h1>${t("Fleet")}</h1><${NeedsYou} /><${Training} /><${Counts} />
+  const head = html`<div class="title"><h1>${t("Fleet")}</h1>${fleet.nodes.length > TILED_MAX
+    ? html`<input id="find" type="search" aria-label=${t("Find node or rack")} placeholder=${t("Find node or rack")} value=${query} onInput=${(event) => setQuery(event.target.value)} />` : null}</div>`;
+  if (query.trim()) return html`${head}<${Found} fleet=${fleet} query=${query} held=${held} />`;
+  return html`${head}<${NeedsYou} /><${Training} /><${Counts} />
     ${state.letters.every((letter) => letter === "u") ? html`<${Empty} why=${t("No heartbeat has arrived. Start on each node:")} command="outrider agent" />` : null}
     ${state.letters.includes("a") ? html`<p class="soft">${t("Agentless nodes are watched through Prometheus. Their exporters show no fault, but cannot show lost nodes or jobs.")}</p>` : null}
-    ${fleet.nodes.length <= TILED_MAX ? html`<${Racks} nodes=${[...fleet.nodes.keys()]} held=${held} />` : html`<${LargeFleet} fleet=${fleet} held=${held} />`}
+    ${fleet.nodes.length <= TILED_MAX ? html`<${Racks} nodes=${[...fleet.nodes.keys()]} held=${held} />` : html`<${LargeFleet} fleet=${fleet} held=${held} setQuery=${setQuery} />`}
     <section aria-labelledby="open-now"><h2 id="open-now">${t("Open incidents")}</h2><${OpenNow} /><${CoverageNow} /></section>
     <${LastDay} /><${Unhealthy} />`;
 }
@@ -55,19 +59,20 @@ const Racks = ({ nodes, held }) => html`<div class="racks">${byRack(nodes).map((
   <h2>${text(state.fleet.racks[rack]) || t("no rack")}</h2><div class="tiles">${members.map((node) =>
     html`<${Tile} key=${node} name=${state.fleet.nodes[node]} letter=${state.letters[node]} note=${held.jobOf.get(state.fleet.nodes[node])} />`)}</div></section>`)}</div>`;
 
-/** The map, or the nodes and racks that a search finds. */
-function LargeFleet({ fleet, held }) {
+function Found({ fleet, query, held }) {
+  const found = [...fleet.nodes.keys()].filter((node) => matches(query, fleet.nodes[node], fleet.racks[fleet.rack[node]]));
+  return html`<p class="soft">${t("{n} found", { n: found.length })}${found.length > FOUND_MAX ? `, ${t("{n} more not shown", { n: found.length - FOUND_MAX })}` : ""}</p>
+    <${Racks} nodes=${found.slice(0, FOUND_MAX)} held=${held} />`;
+}
+
+function LargeFleet({ fleet, held, setQuery }) {
   const [mark, setMark] = useState("");
   const [at, setAt] = useState(-1);
-  const [query, setQuery] = useState("");
   const all = [...fleet.nodes.keys()];
-  const asked = query.trim().toLowerCase();
-  const found = asked ? all.filter((node) => `${fleet.nodes[node]} ${fleet.racks[fleet.rack[node]]}`.toLowerCase().includes(asked)) : [];
   const worst = byRack(all.filter((node) => UNHEALTHY.includes(state.letters[node]) && fleet.racks[fleet.rack[node]]))
     .sort((a, b) => b[1].length - a[1].length).slice(0, RACKS_MAX);
   const name = at >= 0 ? fleet.nodes[at] : null;
   return html`<div class="tools">
-      <label>${t("Find node or rack")} <input id="find" type="search" value=${query} onInput=${(event) => setQuery(event.target.value)} /></label>
       <label>${t("Highlight switch")} <select value=${mark} onChange=${(event) => setMark(event.target.value)}>
         <option value="">${t("none")}</option>
         ${switches(fleet).map(([place, unhealthy]) => html`<option key=${place} value=${place}>${
@@ -77,10 +82,8 @@ function LargeFleet({ fleet, held }) {
         : `${text(name)} · ${t(LETTERS[state.letters[at]] || "unknown")} · ${text(fleet.racks[fleet.rack[at]]) || t("no rack")}${
           fleet.switch[at].length ? ` · ${fleet.switch[at].map((index) => text(fleet.switches[index])).join(", ")}` : ""}${held.jobOf.has(name) ? ` · ${held.jobOf.get(name)}` : ""}`}</span>
     </div>
-    ${asked ? html`<p class="soft">${t("{n} found", { n: found.length })}${found.length > FOUND_MAX ? `, ${t("{n} more not shown", { n: found.length - FOUND_MAX })}` : ""}</p>
-        <${Racks} nodes=${found.slice(0, FOUND_MAX)} held=${held} />`
-      : html`<div class="mapbox"><${FleetMap} mark=${mark === "" ? null : Number(mark)} point=${setAt} held=${held}
-          open=${(node) => (location.hash = link("node", fleet.nodes[node]))} /><${JobLegend} held=${held} /></div>`}
+    <div class="mapbox"><${FleetMap} mark=${mark === "" ? null : Number(mark)} point=${setAt} held=${held}
+      open=${(node) => (location.hash = link("node", fleet.nodes[node]))} /><${JobLegend} held=${held} /></div>
     ${worst.length ? html`<p class="buttons"><span class="soft">${t("Racks with the most unhealthy nodes")}</span>${worst.map(([rack, nodes]) =>
       html`<button key=${rack} class="quiet" onClick=${() => setQuery(text(fleet.racks[rack]))}>${text(fleet.racks[rack])} <span class="count">${nodes.length}</span></button>`)}</p>` : null}`;
 }

@@ -6,7 +6,7 @@ import { faultText, t } from "./i18n.js";
 import { ask, isOpen, keep, listed, OPEN, state, notify, useTopics, who } from "./store.js";
 import { counterEvidence, isOutOfService, nextSteps, votesOf, waitsForApproval } from "./explanations.js";
 import { Timeline } from "./timeline.js";
-import { actionText, IncidentChip, link, Prose, Range, since, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
+import { actionText, Chip, IncidentChip, isFalseAlarm, link, matches, Prose, Range, since, Subject, subjectText, Table, text, useAnswer, useKept, Wait, When } from "./ui.js";
 
 const PAGE = 20;
 const RANK = { confirmed: 0, acting: 0, recovering: 1, suspected: 2, resolved: 3, refuted: 4 };
@@ -23,20 +23,20 @@ export const Line = ({ incident }) => html`<li class="line">
     <b>${faultText(incident.fault, state.faults)}</b></a>
   <span class="sub"><${Subject} subject=${incident.subject} /> · ${actionText(incident.response)} · <${When} wall=${incident.opened} />${
     incident.acknowledged ? ` · ${t("acknowledged by {who}", { who: text(incident.acknowledged) })}` : ""}</span>
-  ${incident.explanation ? html`<span class="summary">${text(incident.explanation)}</span>` : null}
+  ${incident.explanation ? html`<span class="summary"><${Prose} text=${incident.explanation} /></span>` : null}
 </li>`;
 
 export function IncidentsPage() {
   useTopics("incidents");
-  const [filter, setFilter] = useState("open");
-  const [query, setQuery] = useState("");
+  const [filter, setFilter] = useKept("incident state", "open");
+  const [query, setQuery] = useKept("incident search", "");
   const [shown, setShown] = useState(PAGE);
   const [older, setOlder] = useState("");
-  const [range, setRange] = useState(0);
-  const asked = query.trim().toLowerCase();
+  const [range, setRange] = useKept("incident range", 0);
+  const asked = query.trim();
   const found = sorted((asked ? [...state.incidents.values()] : listed()).filter((incident) =>
     (!range || isOpen(incident) || Date.parse(incident.wall) / 1000 >= since(range))
-    && (filter === "all" || (filter === "open" ? isOpen(incident) : incident.state === filter)) && (!asked || haystack(incident).includes(asked))));
+    && ({ all: true, open: isOpen(incident), false_alarm: isFalseAlarm(incident) }[filter] ?? incident.state === filter) && (!asked || matches(asked, ...wordsOf(incident)))));
   const more = async () => {
     setOlder(t("loading .."));
     try {
@@ -51,7 +51,7 @@ export function IncidentsPage() {
     <div class="tools">
       <label>${t("State")} <select value=${filter} onChange=${(event) => (setFilter(event.target.value), setShown(PAGE))}>
         <option value="open">${t("open")}</option><option value="all">${t("all")}</option>
-        ${[...OPEN, "resolved", "refuted"].map((name) => html`<option key=${name} value=${name}>${t(name)}</option>`)}
+        ${[...OPEN, "resolved", "refuted", "false_alarm"].map((name) => html`<option key=${name} value=${name}>${t(name)}</option>`)}
       </select></label>
       <${Range} value=${range} set=${setRange} />
       <label>${t("Search")} <input id="search" type="search" value=${query} onInput=${(event) => (setQuery(event.target.value), setShown(PAGE))} /></label>
@@ -63,7 +63,9 @@ export function IncidentsPage() {
       <button class="quiet" onClick=${more}>${t("load older incidents")}</button> <span class="soft" role="status">${older}</span></p>`;
 }
 
-const haystack = (incident) => `${incident.incident} ${incident.fault} ${subjectText(incident.subject)} ${incident.explanation}`.toLowerCase();
+/** The ids of an incident, and what its line shows. */
+const wordsOf = (incident) => [incident.incident, incident.fault, faultText(incident.fault, state.faults), t(isFalseAlarm(incident) ? "false_alarm" : text(incident.state)),
+  subjectText(incident.subject), actionText(incident.response), incident.acknowledged, incident.explanation];
 
 export function IncidentPage({ name }) {
   useTopics("incidents", "status");
@@ -78,14 +80,14 @@ export function IncidentPage({ name }) {
     <h1><${IncidentChip} incident=${incident} /> ${faultText(incident.fault, state.faults)}</h1>
     <p class="sub"><${Subject} subject=${incident.subject} /> · <code>${text(incident.fault)}</code> · ${t("response")} ${actionText(incident.response)} · <${When} wall=${incident.opened} /></p>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
-    <p class="explanation">${text(incident.explanation)}</p>
+    <p class="explanation"><${Prose} text=${incident.explanation} /></p>
     <section class="next" aria-labelledby="next"><h2 id="next">${t("What happens next")}</h2>
-      <ul>${nextSteps(incident, history).map((line, place) => html`<li key=${place}>${line}</li>`)}</ul>
+      <ul>${nextSteps(incident, history).map((line, place) => html`<li key=${place}><${Prose} text=${line} /></li>`)}</ul>
       <${Actions} incident=${incident} history=${history} done=${() => again(count + 1)} /></section>
     <section aria-labelledby="course"><h2 id="course">${t("Timeline")} <span class="soft">UTC</span></h2><${Timeline} incident=${incident} /></section>
     <div class="columns">
       <section aria-labelledby="why"><h2 id="why">${t("Evidence")}</h2><${Evidence} incident=${incident} /></section>
-      <section aria-labelledby="why-not"><h2 id="why-not">${t("Evidence against")}</h2><${CounterEvidence} incident=${incident} history=${history} fault=${fault} /></section>
+      <section aria-labelledby="why-not"><h2 id="why-not">${t("Evidence against")}</h2><${CounterEvidence} incident=${incident} fault=${fault} /></section>
     </div>
     <section aria-labelledby="votes"><h2 id="votes">${t("Votes")}</h2><${Votes} incident=${incident} /></section>
     <section aria-labelledby="sent"><h2 id="sent">${t("Deliveries")}</h2><${Deliveries} rows=${incident.actions || []} /></section>
@@ -99,8 +101,8 @@ function Evidence({ incident }) {
     <span class="tag">${t(text(piece.layer))} · ${t(text(piece.effect))}</span> ${text(piece.text)}</li>`)}</ul>`;
 }
 
-function CounterEvidence({ incident, history, fault }) {
-  const lines = counterEvidence(incident, history);
+function CounterEvidence({ incident, fault }) {
+  const lines = counterEvidence(incident);
   return html`${lines.length ? html`<ul>${lines.map((line, place) => html`<li key=${place}>${line}</li>`)}</ul>` : html`<p class="soft">${t("No evidence against it.")}</p>`}
     ${fault.false_alarms && fault.false_alarms.length ? html`<h3>${t("Common false alarms")}</h3><ul>${fault.false_alarms.map((line, place) => html`<li key=${place}><${Prose} text=${line} /></li>`)}</ul>` : null}`;
 }
@@ -132,7 +134,7 @@ function Runbook({ fault, subject }) {
 
 /** The operators' actions on an incident. Viewers see a note instead. */
 function Actions({ incident, history, done }) {
-  if (state.role !== "operator") return html`<p class="soft">${t("Read only. To act, log in with an operator's token.")}</p>`;
+  if (state.role === "viewer") return html`<p class="soft">${t("Read only. To act, log in with an operator's token.")}</p>`;
   const open = isOpen(incident);
   const node = incident.subject && incident.subject.node;
   const quarantined = node && isOutOfService(node);
@@ -141,13 +143,30 @@ function Actions({ incident, history, done }) {
     ${waitsForApproval(incident, history) ? html`<${Decide} id="approve" class="main" title=${t("Approve")} path="/v1/approve" body=${target} done=${done} what=${t("Carries out the actions that wait for approval.")} />` : null}
     ${open && !incident.acknowledged ? html`<${Decide} id="ack" title=${t("Acknowledge")} path="/v1/ack" body=${target} done=${done} what=${t("Shows others that you are working on it. Nothing else changes.")} />` : null}
     ${open ? html`<${Decide} id="false-alarm" title=${t("False alarm")} path="/v1/false_alarm" body=${target} done=${done} what=${t("Closes the incident and counts it as a false alarm.")} />` : null}
-    ${node ? html`<${Decide} id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ node: text(node), on: true }} done=${done} what=${t("Suspends all actions on {name} for the given time.", { name: text(node) })} />` : null}
+    ${node ? html`<${Maintenance} what="node" names=${[node]} />` : null}
     ${quarantined ? html`<${Decide} id="release" title=${t("Release")} path="/v1/release" body=${{ node: text(node) }} done=${done} what=${t("Ends the quarantine of {name}: it can get work again.", { name: text(node) })} />` : null}
   </div>`;
 }
 
-/** A button with a dialogue for the reason. `body`: sent together with who and why. */
+/** Shows the maintenance of a node or a job, and begins or ends it. `names`: those that it may have, the usual one first. */
+export function Maintenance({ what, names }) {
+  const name = names.find((name) => state.status.maintenance?.includes(name));
+  return name ? html`<${Chip} state="maintenance" /><${Decide} key="off" id="maintenance-off" title=${t("End maintenance")} path="/v1/maintenance" body=${{ [what]: name, on: false }} what=${t("Allows actions on {name} again.", { name })} />`
+    : html`<${Decide} key="on" id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ [what]: names[0], on: true }} what=${t("Suspends all actions on {name} for the given time.", { name: names[0] })} />`;
+}
+
+/** Whether the user may give a command. For a team's operator, the witness decides. */
+function useMayAct({ job, incident }) {
+  const query = state.role === "team_operator" && (job || incident) ? String(new URLSearchParams(job ? { job } : { incident })) : "";
+  const [isOwn] = useAnswer(async () => query && ask(`/console/api/may-act?${query}`), query);
+  return state.role === "operator" || isOwn;
+}
+
+/** A button with a dialogue for the reason, if the user's role allows it. `body`: sent together with who and why. */
 export function Decide({ id, title, path, body, what, done, hours, class: kind }) {
+  const mayAct = useMayAct(body);
+  const isSending = useRef(false);
+  const [name, setName] = useState("");
   const [open, setOpen] = useState(false);
   const [reason, setReason] = useState("");
   const [length, setLength] = useState("3600");
@@ -156,24 +175,29 @@ export function Decide({ id, title, path, body, what, done, hours, class: kind }
   useEffect(() => { if (open && box.current && !box.current.open) box.current.showModal(); }, [open]);
   const send = async (event) => {
     event.preventDefault();
+    if (isSending.current) return;
+    isSending.current = true;
     setMessage(t("sending .."));
     try {
-      await ask(path, { ...body, ...(hours ? { seconds: Number(length) } : {}), who: who(), reason });
+      await ask(path, { ...body, ...(hours ? { seconds: Number(length) } : {}), who: who() || name, reason });
       setOpen(false);
       setMessage(t("sent: {title}", { title }));
       setReason("");
       if (done) setTimeout(done, 600);
     } catch (error) {
+      isSending.current = false;
       setMessage(error.message);
     }
   };
-  return html`<button id=${`do-${id}`} class=${kind || ""} onClick=${() => (setMessage(""), setOpen(true))}>${title}</button>
+  if (!mayAct) return null;
+  return html`<button id=${`do-${id}`} class=${kind || ""} onClick=${() => ((isSending.current = false), setMessage(""), setOpen(true))}>${title}</button>
     ${!open && message ? html`<span class="soft" role="status">${message}</span>` : null}
     ${open ? html`<dialog ref=${box} aria-labelledby=${`t-${id}`} onClose=${() => setOpen(false)}><form onSubmit=${send}>
       <h2 id=${`t-${id}`}>${title}</h2><p>${what}</p>
       ${hours ? html`<label>${t("Duration")} <select value=${length} onChange=${(event) => setLength(event.target.value)}>
         ${[["1800", "30 min"], ["3600", "1 h"], ["14400", "4 h"], ["28800", "8 h"], ["86400", "24 h"]].map(([seconds, name]) => html`<option key=${seconds} value=${seconds}>${name}</option>`)}</select></label>` : null}
-      <label>${t("Reason (for the audit log)")} <input id=${`why-${id}`} maxlength="400" value=${reason} onInput=${(event) => setReason(event.target.value)} /></label>
+      ${who() ? null : html`<label>${t("Your name (for the audit log)")} <input id=${`who-${id}`} maxlength="80" required value=${name} onInput=${(event) => setName(event.target.value)} /></label>`}
+      <label>${t("Reason (for the audit log)")} <input id=${`why-${id}`} maxlength="400" required value=${reason} onInput=${(event) => setReason(event.target.value)} /></label>
       ${message ? html`<p class="bad" role="alert">${message}</p>` : null}
       <p class="buttons"><button id=${`send-${id}`} class="main" type="submit">${title}</button>
         <button type="button" onClick=${() => setOpen(false)}>${t("Cancel")}</button></p></form></dialog>` : null}`;

@@ -2,7 +2,7 @@
 import { html, useRef, useState } from "./vendor/preact-htm.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, state, useTopics } from "./store.js";
-import { Decide, Line, sorted } from "./incidents.js";
+import { Decide, Line, Maintenance, sorted } from "./incidents.js";
 import { ago, Chip, DAY_SECONDS, Empty, figure, LETTERS, link, percent, Prose, Range, since, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
 import { incidentMarks, MarkLegend, Plot, WorkMap } from "./charts.js";
 import { JobTimeline } from "./jobtimeline.js";
@@ -35,7 +35,7 @@ const JobState = ({ job }) => (isFaulty(job)
   ? html`<span class="chip s-fault">${t(text(job.lifecycle))}</span>${faultsOf(job).slice(0, 1).map((incident) => html`<a href=${link("incident", incident.incident)}>${faultText(incident.fault, state.faults)}</a>`)}`
   : html`<${Chip} state=${job.lifecycle} />${job.state === "running" && job.phase && job.phase !== "train" ? t(text(job.phase)) : ""}`);
 const Standing = ({ job }) => (job.standing ? html`<p class="bad standing" role="status"><${Prose} text=${job.standing} /></p>`
-  : job.condition && job.state !== "ended" ? html`<p role="status">${text(job.job)}: ${text(job.condition)}</p>` : null);
+  : job.condition && job.state !== "ended" ? html`<p role="status">${text(job.job)}: <${Prose} text=${job.condition} /></p>` : null);
 
 export function JobsPage() {
   useTopics("status");
@@ -73,12 +73,14 @@ export function Training() {
   const faulty = (jobs || []).filter(isFaulty).length;
   const broken = brokenNodes();
   const mood = MOODS[health] || "soft";
+  const problem = state.status.health?.problems?.find((found) => !["jobs", "incidents"].includes(found.check));
+  const monitoring = problem?.state ?? (health && "healthy");
   const alarm = health === "failing" ? "bad" : "warn";
-  const verdict = { healthy: t("healthy"), degraded: t("degraded"), failing: t("failing") }[health];
-  const reason = state.status.health?.problems?.[0]?.text;
+  const verdict = { healthy: t("healthy"), degraded: t("degraded"), failing: t("failing") }[monitoring];
+  const reason = problem?.text;
   // The first four are always shown: [id, title, number, its colour unless it is 0].
   const tiles = [
-    ["health", t("site"), verdict || t("unknown"), mood], ["gpus-running", t("GPUs that train"), now.gpus_running], ["gpus-idle", t("idle GPUs of jobs"), now.gpus_idle, alarm],
+    ["health", t("monitoring"), verdict || t("unknown"), MOODS[monitoring] || "soft"], ["gpus-running", t("GPUs that train"), now.gpus_running], ["gpus-idle", t("idle GPUs of jobs"), now.gpus_idle, alarm],
     ["jobs-running", t("running jobs"), now.jobs_running], ["jobs-down", t("jobs that are down"), now.jobs_idle, alarm], ["jobs-stalled", t("jobs without steps"), stalled, "warn"],
     ["jobs-faulty", t("jobs with a fault"), faulty, "warn"], ["jobs-unheard", t("jobs not heard"), now.jobs_unknown, "warn"],
     ["nodes-broken", t("nodes out of service"), broken, "warn"],
@@ -108,12 +110,12 @@ function follower(name) {
 }
 
 export function JobPage({ name }) {
-  useTopics("incidents", "states");
+  useTopics("incidents", "states", "status");
   const get = useRef(null);
   if (!get.current || get.current.name !== name) get.current = { name, ask: follower(name) };
   const [job, error] = useAnswer(() => get.current.ask(), name, EVERY_MS);
   const [length, setLength] = useState(DAY_SECONDS);
-  const [intervals] = useAnswer(() => ask(`/console/api/intervals?name=${encodeURIComponent(name)}&since=${since(length)}`), `${name} ${length}`, INTERVALS_MS);
+  const [intervals, intervalsError] = useAnswer(() => ask(`/console/api/intervals?name=${encodeURIComponent(name)}&since=${since(length)}`), `${name} ${length}`, INTERVALS_MS);
   if (!job) return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${name}</p><h1>${name}</h1><${Wait} error=${error} />`;
   const facts = [
     [t("phase"), t(text(job.phase) || "unknown")], [t("step"), job.step === null ? t("unknown") : job.step], [t("loss"), figure(job.loss)],
@@ -128,10 +130,11 @@ export function JobPage({ name }) {
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <${Standing} job=${job} />
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
-    ${state.role === "operator" ? html`<div class="buttons"><${Decide} id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ job: text(job.job), on: true }} what=${t("Suspends all actions on {name} for the given time.", { name: text(job.job) })} />
+    <div class="buttons"><${Maintenance} what="job" names=${[job.job, job.key]} />
       <${Decide} id="restart" title=${t("Restart")} path="/v1/restart" body=${{ job: text(job.key || job.job) }}
-        what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: job.ranks, name: text(job.job) })} /></div>` : null}
+        what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: job.ranks, name: text(job.job) })} /></div>
     <div class="tools"><${Range} value=${length} set=${setLength} /></div>
+    ${intervalsError ? html`<${Wait} error=${`${t("Time line")}: ${intervalsError}`} />` : null}
     ${intervals?.length ? html`<${JobTimeline} job=${job} intervals=${intervals} incidents=${about} range=${range} />` : null}
     <${Curves} job=${job} incidents=${about.filter((incident) => incident.response === "restart")} range=${range} />
     <section aria-labelledby="work"><h2 id="work">${t("Who works, who waits")}</h2>${job.work.length
@@ -163,7 +166,7 @@ function Curves({ job, incidents, range }) {
 
 function concerns(incident, job) {
   const subject = incident.subject || {};
-  if (isAbout(incident, job) || job.job in (incident.standstills || {}) || (incident.restarts && job.job in incident.restarts)) return true;
+  if (isAbout(incident, job) || (incident.extra?.job_keys ?? incident.extra?.jobs)?.includes(job.key) || job.job in (incident.standstills || {}) || (incident.restarts && job.job in incident.restarts)) return true;
   return isOpen(incident) && subject.node !== undefined && job.slots.some(([node]) => node === subject.node);
 }
 

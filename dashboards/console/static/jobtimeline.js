@@ -3,47 +3,40 @@ import { html, useEffect, useState } from "./vendor/preact-htm.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, state } from "./store.js";
 import { Durations } from "./timeline.js";
-import { clock, figure, link, NodeLink, span, stopsWork, Table, text, timeOfDay, useAnswer } from "./ui.js";
+import { clock, figure, link, NodeLink, Prose, span, stopsWork, Table, text, timeOfDay, useAnswer } from "./ui.js";
 import { ticksOf } from "./charts.js";
 
 const ROWS_MAX = 12;
-/** An incident may be confirmed this long before the last step that its job finishes, seconds. */
-const EARLY_SECONDS = 10;
 /** How the history has booked a time -> the state that the band shows. */
 const STATES = { train: "training", redo: "training", start: "restoring", pause: "stalled", restart: "down", unknown: "unknown" };
-const titles = () => ({ training: t("training"), stalled: t("stalled"), saving: t("saving"), down: t("down"), restoring: t("restoring"), unknown: t("unknown") });
+const titles = () => ({ training: t("training"), stalled: t("stalled"), down: t("down"), restoring: t("restoring"), unknown: t("unknown") });
 
 const seconds = (wall) => Date.parse(wall) / 1000;
 
-/** The states of one interval. The job's marks divide a restart: its snapshot, and the start of the next attempt. */
+/** The states of one interval. The start of the next attempt divides a restart. */
 function states({ begin, end, use }, marks, isDownNow) {
   if (use !== "restart") return [{ begin, end, state: use === "pause" && isDownNow ? "down" : STATES[use] }];
-  const within = marks.filter((mark) => mark.wall > begin && mark.wall < end);
-  const started = within.findLast((mark) => mark.kind === "attempt")?.wall ?? end;
-  const saved = within.find((mark) => mark.text === "committed" && mark.wall < started)?.wall ?? begin;
-  return [{ begin, end: saved, state: "saving" }, { begin: saved, end: started, state: "down" }, { begin: started, end, state: "restoring" }]
-    .filter((part) => part.end > part.begin);
+  const started = marks.findLast((mark) => mark.kind === "attempt" && mark.wall > begin && mark.wall < end)?.wall ?? end;
+  return [{ begin, end: started, state: "down" }, { begin: started, end, state: "restoring" }].filter((part) => part.end > part.begin);
 }
 
-/** The times without steps, each with the incidents that began in it and the time of the steps that were repeated after it. */
-function outagesOf(intervals, incidents, stepSeconds) {
+/** The times without steps, each with the cause that the report has for it, and the time of the steps that were repeated after it. */
+function outagesOf(intervals, stepSeconds) {
   const found = [];
-  for (const { begin, end, use, gpus } of intervals) {
+  for (const { begin, end, use, gpus, cause } of intervals) {
     const last = found.at(-1);
     const isNext = last && begin - last.end - last.repeated < 0.01;
     if (use === "redo" && isNext) last.repeated += end - begin;
     else if (use === "restart" || use === "pause") {
-      if (isNext && !last.repeated) last.end = end;
-      else found.push({ begin, end, gpus, repeated: 0 });
+      if (isNext && !last.repeated) Object.assign(last, { end, cause: cause ?? last.cause });
+      else found.push({ begin, end, gpus, cause, repeated: 0 });
     }
   }
-  const hasBegunIn = (outage) => (incident) => seconds(incident.opened) > outage.begin - EARLY_SECONDS && seconds(incident.opened) <= outage.end;
   return found.map((outage) => {
-    const causes = incidents.filter(hasBegunIn(outage)).sort((a, b) => stopsWork(b) - stopsWork(a));
     // The history counts from the last finished step, but the job trained on until a fault in the next one.
-    const lead = causes.length && stopsWork(causes[0]) ? seconds(causes[0].opened) - outage.begin : 0;
+    const lead = outage.cause && stopsWork(outage.cause) ? seconds(outage.cause.opened) - outage.begin : 0;
     const interrupted = lead > 0 && lead <= stepSeconds ? lead : 0;
-    return { ...outage, id: outage.begin, begin: outage.begin + interrupted, interrupted, causes };
+    return { ...outage, id: outage.begin, begin: outage.begin + interrupted, interrupted };
   });
 }
 
@@ -65,7 +58,7 @@ export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
     return () => removeEventListener("resize", resized);
   }, []);
   const real = incidents.filter((incident) => incident.state !== "refuted" && (isOpen(incident) || seconds(incident.wall) > from));
-  const outages = outagesOf(intervals, real, job.step_s ?? job.points.at(-1)?.[3] ?? 0).filter((outage) => outage.end > from);
+  const outages = outagesOf(intervals, job.step_s ?? job.points.at(-1)?.[3] ?? 0).filter((outage) => outage.end > from);
   const share = (wall) => (100 * (Math.min(to, Math.max(from, wall)) - from)) / (to - from);
   const place = (begin, end) => ({ left: `${share(begin)}%`, width: `${share(end) - share(begin)}%` });
   /** A label that runs to the left in the right half, so that it stays inside. */
@@ -76,7 +69,7 @@ export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
   const nodes = [...new Set(real.map((incident) => text(incident.subject?.node)))];
   const restarts = job.marks.filter((mark) => mark.wall > from && mark.kind === "attempt");
   const shown = outages.find((outage) => outage.id === chosen);
-  const about = (outage) => `${clock(outage.begin)}, ${span(outage.end - outage.begin)}${outage.causes.length ? `: ${faultText(outage.causes[0].fault, state.faults)}` : ""}`;
+  const about = (outage) => `${clock(outage.begin)}, ${span(outage.end - outage.begin)}${outage.cause ? `: ${faultText(outage.cause.fault, state.faults)}` : ""}`;
   return html`<section class="lanes" aria-labelledby="lanes"><h2 id="lanes">${t("Time line")}</h2>
     <div class="lane"><b>${t("state")}</b><div class="track band">
       ${parts.map((part) => html`<span key=${`${part.begin} ${part.state}`} class=${`part p-${part.state}`} style=${place(part.begin, part.end)}></span>`)}
@@ -89,9 +82,9 @@ export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
     })}</div></div>` : null}
     ${nodes.slice(0, ROWS_MAX).map((node) => html`<div key=${node} class="lane"><b>${node ? html`<${NodeLink} name=${node} />` : t("job")}</b><div>
       ${real.filter((incident) => text(incident.subject?.node) === node).slice(0, 4).map((incident) => html`<div key=${incident.incident} class="track">
-        <span class=${`part thin p-${incident.response === "watch" ? "unknown" : outages.some((outage) => outage.causes[0] === incident) ? "down" : "stalled"}`}
+        <span class=${`part thin p-${incident.response === "watch" ? "unknown" : outages.some((outage) => outage.cause?.incident === incident.incident) ? "down" : "stalled"}`}
           style=${place(seconds(incident.opened), isOpen(incident) ? to : seconds(incident.wall))}></span>
-        <a class="label" style=${inside(seconds(incident.opened))} href=${link("incident", incident.incident)} title=${faultText(incident.fault, state.faults)}>${text(incident.fault)}</a></div>`)}</div></div>`)}
+        <a class="label" style=${inside(seconds(incident.opened))} href=${link("incident", incident.incident)} title=${text(incident.fault)}>${faultText(incident.fault, state.faults)}</a></div>`)}</div></div>`)}
     ${nodes.length > ROWS_MAX ? html`<p class="soft">${t("{n} more not shown", { n: nodes.length - ROWS_MAX })}</p>` : null}
     <div class="lane" aria-hidden="true"><span class="soft">UTC</span><div class="track axis">${ticksOf(from, to).map(([wall, label]) =>
       html`<span key=${wall} style=${{ left: `${share(wall)}%` }}>${label}</span>`)}</div></div>
@@ -106,20 +99,20 @@ export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
 const gpuHours = ({ begin, end, gpus, interrupted, repeated }) => figure((gpus * (end - begin + interrupted + repeated)) / 3600, 3);
 
 function rowOf(outage) {
-  const [cause] = outage.causes;
+  const { cause } = outage;
   return [clock(outage.begin), cause ? html`<a href=${link("incident", cause.incident)}>${faultText(cause.fault, state.faults)}</a>` : t("unknown"),
     cause?.subject?.node ? html`<${NodeLink} name=${cause.subject.node} />` : "", span(outage.end - outage.begin), outage.repeated ? span(outage.repeated) : t("none"), gpuHours(outage)];
 }
 
 function Outage({ outage }) {
-  const { begin, end, interrupted, repeated, causes } = outage;
-  const name = causes[0]?.incident;
-  const [incident] = useAnswer(() => (name ? ask(`/v1/incidents/${encodeURIComponent(name)}`) : Promise.resolve(null)), `${name} ${causes[0]?.wall}`);
+  const { begin, end, interrupted, repeated, cause } = outage;
+  const name = cause?.incident;
+  const [incident] = useAnswer(() => (name ? ask(`/v1/incidents/${encodeURIComponent(name)}`) : Promise.resolve(null)), `${name} ${cause?.wall}`);
   const facts = [[t("without steps"), span(end - begin)], ...(interrupted ? [[t("interrupted step"), span(interrupted)]] : []),
     [t("steps repeated"), repeated ? span(repeated) : t("none")], [t("GPU-hours lost"), gpuHours(outage)]];
   return html`<div class="chosen" role="status"><h3>${clock(begin)} – ${timeOfDay(end)}</h3>
-    ${name ? html`<p><a href=${link("incident", name)}>${faultText(causes[0].fault, state.faults)}</a> ${text(causes[0].explanation)}</p>`
+    ${name ? html`<p><a href=${link("incident", name)}>${faultText(cause.fault, state.faults)}</a> <${Prose} text=${cause.explanation} /></p>`
       : html`<p>${t("No incident explains this. It may be an evaluation, a checkpoint or a restart by the scheduler.")}</p>`}
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${value}</dd></div>`)}</dl>
-    ${name && incident?.incident === name ? html`<${Durations} incident=${incident} />` : null}</div>`;
+    ${name && incident?.incident === name ? html`<${Durations} incident=${{ ...incident, recovery: null }} />` : null}</div>`;
 }

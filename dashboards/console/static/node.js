@@ -5,7 +5,7 @@ import { Coverage } from "./coverage.js";
 import { nodeCondition } from "./explanations.js";
 import { t } from "./i18n.js";
 import { ask, state, useTopics } from "./store.js";
-import { Decide, Line, sorted } from "./incidents.js";
+import { Decide, Line, Maintenance, sorted } from "./incidents.js";
 import { runs } from "./jobs.js";
 import { incidentMarks, Plot } from "./charts.js";
 import { Chip, Empty, figure, LETTERS, link, Prose, span, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
@@ -18,7 +18,6 @@ export function NodePage({ name }) {
   const { node } = details;
   const at = state.fleet ? state.fleet.nodes.indexOf(name) : -1;
   const condition = nodeCondition(name);
-  const inMaintenance = (state.status.maintenance || []).includes(name);
   const facts = [
     [t("rack"), node.rack || t("unknown")], [t("switches"), [...new Set([node.switch, ...Object.values(node.nics || {})].filter(Boolean))].join(", ") || t("unknown")],
     [t("GPUs"), node.gpus ?? t("unknown")], [t("address"), node.address || t("unknown")], [t("last heartbeat"), details.heard_s === null ? t("never") : t("{time} ago", { time: span(details.heard_s) })],
@@ -30,10 +29,8 @@ export function NodePage({ name }) {
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     ${condition ? html`<p role="status" id="node-condition"><${Chip} state=${condition.state} /><${Prose} text=${[condition.reason, condition.advice].filter(Boolean).join(": ")} /></p>` : null}
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
-    ${state.role === "operator" ? html`<div class="buttons">
-      ${inMaintenance ? html`<${Decide} id="maintenance-off" title=${t("End maintenance")} path="/v1/maintenance" body=${{ node: name, on: false }} what=${t("Allows actions on {name} again.", { name })} />`
-        : html`<${Decide} id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ node: name, on: true }} what=${t("Suspends all actions on {name} for the given time.", { name })} />`}
-      ${condition?.state === "broken" ? html`<${Decide} id="release" title=${t("Release")} path="/v1/release" body=${{ node: name }} what=${t("Ends the quarantine of {name}: it can get work again.", { name })} />` : null}</div>` : null}
+    <div class="buttons"><${Maintenance} what="node" names=${[name]} />
+      ${condition?.state === "broken" ? html`<${Decide} id="release" title=${t("Release")} path="/v1/release" body=${{ node: name }} what=${t("Ends the quarantine of {name}: it can get work again.", { name })} />` : null}</div>
     ${details.agentless ? html`<${Agentless} ...${details.agentless} />` : details.heard_s === null ? html`<${Empty} why=${t("No heartbeat has arrived. Start the agent on this node, or check it there:")} command=${fillIn("outrider doctor --node NODE", { node: name })} />` : null}
     <${Coverage} coverage=${details.coverage} />
     <div class="columns"><section aria-labelledby="node-jobs"><h2 id="node-jobs">${t("Jobs")}</h2>${jobs.length ? html`<ul>${jobs.map(([job, ranks]) => html`<li key=${job}><a href=${link("job", job)}>${job}</a> · ${t("ranks")} ${runs(ranks)}</li>`)}</ul>` : html`<p class="soft">${details.agentless || details.heard_s === null ? t("jobs are seen only by an agent") : t("no job runs here")}</p>`}</section>
@@ -41,7 +38,7 @@ export function NodePage({ name }) {
     <${Gauges} gauges=${Object.entries(details.gauges)} marks=${incidentMarks(about)} />
     <${Errors} charts=${details.errors || {}} marks=${incidentMarks(about)} />
     <section aria-labelledby="events"><h2 id="events">${t("Last events")}</h2><${Table} caption=${t("Last events")} heads=${[t("when"), t("what"), t("where"), t("value"), t("text")]}
-      rows=${details.events.map((event) => [html`<${When} wall=${event.wall} />`, text(event.kind), part(event.subject), text(event.value), text(event.text) || detail(event.data)])} /></section>
+      rows=${details.events.map((event) => [html`<${When} wall=${event.wall} />`, t(text(event.kind)), part(event.subject), shown(event.value), text(event.text) || detail(event.data)])} /></section>
     <section aria-labelledby="readings"><h2 id="readings">${t("Last readings")}</h2><${Readings} readings=${details.readings} /></section>`;
 }
 
@@ -74,11 +71,12 @@ function Readings({ readings }) {
     const keys = [...new Set(parts.flatMap((reading) => Object.keys(reading.data).filter((key) => !["", "0"].includes(shown(reading.data[key])))))];
     const rows = parts.map((reading) => [part(reading.subject), ...keys.map((key) => shown(reading.data[key])), html`<${When} wall=${reading.wall} />`]);
     return html`<details key=${kind}><summary>${t(kind)} <span class="soft">${keys.length ? parts.length : t("all zero")}</span></summary>
-      <${Table} caption=${t(kind)} heads=${[t("where"), ...keys, t("when")]} rows=${rows} /></details>`;
+      <${Table} caption=${t(kind)} heads=${[t("where"), ...keys.map((key) => t(key)), t("when")]} rows=${rows} /></details>`;
   });
 }
 
-const shown = (value) => (typeof value === "number" ? figure(value, 6) : Array.isArray(value) ? value.map(text).join(", ") : text(value));
+const shown = (value) => (typeof value === "number" ? figure(value, 6) : Array.isArray(value) ? value.map(shown).join(", ")
+  : value && typeof value === "object" ? detail(value) : text(value));
 
 const part = (subject) => subjectText(Object.fromEntries(Object.entries(subject).filter(([key]) => key !== "node" && key !== "uuid")));
 

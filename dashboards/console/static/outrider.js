@@ -1,9 +1,9 @@
 // The audit log, and Outrider's own state: witnesses, warnings, pause, brake.
-import { html, useState } from "./vendor/preact-htm.js";
+import { html } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
 import { ask, state, useTopics } from "./store.js";
 import { Decide } from "./incidents.js";
-import { actionText, link, Range, since, span, Subject, Table, text, useAnswer, Wait, When } from "./ui.js";
+import { actionText, link, matches, Prose, Range, since, span, Subject, subjectText, Table, text, useAnswer, useKept, Wait, When } from "./ui.js";
 
 const SHOWN_MAX = 300;
 const SEARCHED_MAX = 5000;
@@ -20,26 +20,27 @@ function About({ entry }) {
 /** A receiver's answer to a delivery that it accepted is no reason. */
 const reason = (entry) => (entry.outcome === "accepted" && entry.status ? t("accepted with HTTP status {status}", { status: entry.status }) : text(entry.why));
 
+const author = (entry) => (entry.who === "council" ? "Outrider" : text(entry.who));
+
 export function AuditPage() {
-  const [range, setRange] = useState(0);
-  const [what, setWhat] = useState("");
-  const [query, setQuery] = useState("");
-  const asked = query.trim().toLowerCase();
+  const [range, setRange] = useKept("audit range", 0);
+  const [what, setWhat] = useKept("audit kind", "");
+  const [query, setQuery] = useKept("audit search", "");
+  const asked = query.trim();
   const limit = asked ? SEARCHED_MAX : SHOWN_MAX;
   const [entries, error] = useAnswer(() => ask(`/v1/audit?limit=${limit}&what=${what}${range ? `&since=${since(range)}` : ""}`), `${range} ${what} ${limit}`, 4000);
-  if (!entries) return html`<h1>${t("Audit")}</h1><${Wait} error=${error} />`;
-  const found = entries.filter((entry) => !asked || Object.values(entry).map(text).join(" ").toLowerCase().includes(asked));
+  const found = (entries || []).filter((entry) => !asked || matches(asked, ...Object.values(entry), author(entry), t(text(entry.what)), actionText(entry.action), reason(entry), subjectText(state.incidents.get(entry.incident)?.subject)));
   const rows = found.slice(0, SHOWN_MAX).map((entry) => [
-    html`<${When} wall=${entry.wall} />`, entry.who === "council" ? "Outrider" : text(entry.who), t(text(entry.what)), html`<${About} entry=${entry} />`,
-    entry.incident ? html`<a href=${link("incident", entry.incident)}><code>${text(entry.incident).slice(0, 8)}</code></a>` : "", reason(entry),
+    html`<${When} wall=${entry.wall} />`, author(entry), t(text(entry.what)), html`<${About} entry=${entry} />`,
+    entry.incident ? html`<a href=${link("incident", entry.incident)}><code>${text(entry.incident).slice(0, 8)}</code></a>` : "", html`<${Prose} text=${reason(entry)} />`,
   ]);
   return html`<h1>${t("Audit")}</h1><p class="soft">${t("Actions, refusals, operators' commands and deliveries, newest first.")}</p>${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <div class="tools"><${Range} value=${range} set=${setRange} />
       <label>${t("what")} <select id="what" value=${what} onChange=${(event) => setWhat(event.target.value)}><option value="">${t("all")}</option>
         ${KINDS.map((kind) => html`<option key=${kind} value=${kind}>${t(kind)}</option>`)}</select></label>
       <label>${t("Search")} <input id="search-audit" type="search" value=${query} onInput=${(event) => setQuery(event.target.value)} /></label>
-      <span class="soft" role="status">${t("{n} found", { n: found.length })}${entries.length === limit ? `, ${t("among the newest {n}", { n: limit })}` : ""}</span></div>
-    <${Table} caption=${t("Audit")} heads=${[t("when"), t("who"), t("what"), t("about"), t("incident"), t("why")]} rows=${rows} ...${range || what || asked ? {} : { empty: t("Nothing was done or refused yet. To try the alert targets:"), command: "outrider test" }} />`;
+      <span class="soft" role="status">${t("{n} found", { n: found.length })}${entries?.length === limit ? `, ${t("among the newest {n}", { n: limit })}` : ""}</span></div>
+    ${entries ? html`<${Table} caption=${t("Audit")} heads=${[t("when"), t("who"), t("what"), t("about"), t("incident"), t("why")]} rows=${rows} ...${range || what || asked ? {} : { empty: t("Nothing was done or refused yet. To try the alert targets:"), command: "outrider test" }} />` : error ? null : html`<${Wait} />`}`;
 }
 
 export function OutriderPage() {
@@ -50,11 +51,11 @@ export function OutriderPage() {
     [t("deliverer"), status.deliverer ? t("up") : t("down")], [t("fencing number"), status.fence], [t("heartbeats received"), status.heartbeats], [t("lag"), span(status.lag_seconds)], [t("stalls"), status.stalls]];
   return html`<h1>${t("Services")}</h1>
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value ?? t("unknown"))}</dd></div>`)}</dl>
-    ${state.role === "operator" ? html`<div class="buttons">${status.paused
+    <div class="buttons">${status.paused
       ? html`<${Decide} id="resume" class="main" title=${t("Resume actions")} path="/v1/pause" body=${{ on: false }} what=${t("Allows actions again.")} />`
       : html`<${Decide} id="pause" title=${t("Pause all actions")} path="/v1/pause" body=${{ on: true }} what=${t("No actions on jobs or nodes until an operator resumes them. Detection continues.")} />`}
-      <${Decide} id="reset-brake" title=${t("Reset the brake")} path="/v1/reset_brake" body=${{}} what=${t("Allows actions again after a mass failure.")} /></div>` : null}
+      <${Decide} id="reset-brake" title=${t("Reset the brake")} path="/v1/reset_brake" body=${{}} what=${t("Allows actions again after a mass failure.")} /></div>
     <section aria-labelledby="witnesses"><h2 id="witnesses">${t("Witnesses")}</h2><${Table} caption=${t("Witnesses")} heads=${[t("witness"), t("state"), t("role"), t("web page")]} rows=${rows} /></section>
-    <section aria-labelledby="warnings"><h2 id="warnings">${t("Warnings")}</h2>${(status.warnings || []).length ? html`<ul>${status.warnings.map((line, place) => html`<li key=${place}>${text(line)}</li>`)}</ul>` : html`<p class="good">${t("none")}</p>`}</section>
+    <section aria-labelledby="warnings"><h2 id="warnings">${t("Warnings")}</h2>${(status.warnings || []).length ? html`<ul>${status.warnings.map((line, place) => html`<li key=${place}><${Prose} text=${line} /></li>`)}</ul>` : html`<p class="good">${t("none")}</p>`}</section>
     <section aria-labelledby="signals"><h2 id="signals">${t("Signals received")}</h2><${Table} isCompact caption=${t("Signals received")} heads=${[t("kind"), t("number")]} rows=${Object.entries(status.signals || {}).sort((a, b) => b[1] - a[1]).map(([kind, count]) => [kind, text(count)])} /></section>`;
 }

@@ -67,7 +67,9 @@ addEventListener("storage", (event) => event.key === "outrider-logged-out" && ow
 export const token = () => ownToken;
 export const who = () => localStorage.getItem("outrider-who") || "";
 
-export function logIn(secret, name) {
+export function logIn(typed, name) {
+  const secret = typed.normalize("NFKC"); // an input method may give full-width characters
+  if (/[^ -~]/.test(secret)) return forget("refused"); // no header can hold it
   ownToken = secret;
   localStorage.setItem(LOGIN_KEY, JSON.stringify({ token: secret, until: Date.now() + LOGIN_MS }));
   localStorage.setItem("outrider-who", name);

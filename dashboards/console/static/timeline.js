@@ -1,7 +1,7 @@
 // What happened in an incident, in order, and where its seconds went.
 import { html } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
-import { actionText, span, text, timeOfDay } from "./ui.js";
+import { actionText, Prose, span, text, timeOfDay } from "./ui.js";
 
 /** Moves of slots that are named; a lost rack has many. */
 const MOVES_MAX = 6;
@@ -94,5 +94,5 @@ export function Timeline({ incident }) {
   return html`<${Durations} incident=${incident} />
     <ol class="timeline">${lines.map((line, place) => html`<li key=${place} data-ordered=${line.ordered}>
       <span class="when"><time>${timeOfDay(Date.parse(first.wall) / 1000 + line.t - first.t)}</time><span>+${offset(line.t - lines[0].t)}</span></span>
-      <span class=${`dot d-${line.tone}`}></span><div><b>${line.title}</b> <span class="because">${line.note}</span></div></li>`)}</ol>`;
+      <span class=${`dot d-${line.tone}`}></span><div><b>${line.title}</b> <span class="because"><${Prose} text=${line.note} /></span></div></li>`)}</ol>`;
 }

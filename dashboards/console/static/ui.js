@@ -68,10 +68,13 @@ export const Chip = ({ state }) => html`<span class=${`chip s-${text(state)}`}>$
 
 export const stopsWork = (incident) => incident.response === "restart" || Object.keys(incident.standstills || {}).length > 0;
 
+/** `false_alarm` is who has reported it, and may be empty. */
+export const isFalseAlarm = (incident) => typeof incident?.false_alarm === "string";
+
 /** An incident's state. A confirmed one is red only if work has stopped or is being stopped. */
 export function IncidentChip({ incident }) {
   const harm = !["confirmed", "acting"].includes(incident.state) || stopsWork(incident) ? "" : ["drain", "page"].includes(incident.response) ? "s-fault" : "s-finding";
-  return html`<span class=${`chip ${harm || `s-${text(incident.state)}`}`}>${t(text(incident.state))}</span>`;
+  return html`<span class=${`chip ${harm || `s-${text(incident.state)}`}`}>${t(isFalseAlarm(incident) ? "false_alarm" : text(incident.state))}</span>`;
 }
 
 export const percent = (share) => (typeof share === "number" ? `${(100 * share).toFixed(1)} %` : t("unknown"));
@@ -121,18 +124,18 @@ export function Table({ caption, heads, rows, empty, command, isCompact }) {
     <button class="quiet" disabled=${page === pages - 1} onClick=${() => turn(page + 1)}>${t("Next")}</button></p>` : null}`;
 }
 
-/** Fetches when `key` changes, and every `every` milliseconds if given. Returns [answer, error]. */
+/** Fetches when `key` changes, and every `every` milliseconds if given. Returns [answer, error]. An error keeps only an answer for the same key. */
 export function useAnswer(get, key, every) {
-  const [held, hold] = useState([null, ""]);
+  const [held, hold] = useState([null, "", key]);
   useEffect(() => {
     let over = false;
     let timer = 0;
     const go = async () => {
       try {
         const answer = await get();
-        if (!over) hold([answer, ""]);
+        if (!over) hold([answer, "", key]);
       } catch (error) {
-        if (!over) hold(([before]) => [before, error.message || String(error)]);
+        if (!over) hold(([before, , its]) => [its === key ? before : null, error.message || String(error), key]);
       }
       if (!over && every) timer = setTimeout(go, every);
     };
@@ -140,6 +143,20 @@ export function useAnswer(get, key, every) {
     return () => ((over = true), clearTimeout(timer));
   }, [key]);
   return held;
+}
+
+const kept = new Map();
+
+/** Like `useState`, for a search or a filter that is still there after Back. */
+export function useKept(name, initial) {
+  const [value, set] = useState(kept.get(name) ?? initial);
+  return [value, (next) => (kept.set(name, next), set(next))];
+}
+
+/** Whether each word of a search is in one of some texts. */
+export function matches(query, ...texts) {
+  const whole = texts.map(text).join(" ").toLowerCase();
+  return query.toLowerCase().split(/\s+/).every((word) => whole.includes(word));
 }
 
 export const Wait = ({ error }) => error ? html`<p class="bad" role="alert">${error}</p>` : html`<p class="soft" role="status">${t("loading ..")}</p>`;

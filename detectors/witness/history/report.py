@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cache
+from operator import itemgetter
 from statistics import median
 from typing import Final
 
@@ -36,8 +37,8 @@ OTHER_CAUSES: Final = {
     "redo": "restart without an incident",
     "pause": "no steps: evaluation, checkpoint or unexplained",
 }
-#: Name and id of a job -> when faults have hit it, and their classes, in order.
-_FaultTimes = defaultdict[tuple[str, str | None], list[tuple[float, str]]]
+#: Name and id of a job -> when faults have hit it, and their incidents, in order.
+_FaultTimes = defaultdict[tuple[str, str | None], list[tuple[float, IncidentRecord]]]
 
 
 class Share(msgspec.Struct, kw_only=True):
@@ -209,7 +210,9 @@ def site_report(
     owners_of = Counter(job for job, _ in owners)
     stepless = stepless_runs(intervals)
     team_of = cache(team_of)
-    for interval, fault in _with_faults(intervals, period.records):
+    for interval, record in with_causes(intervals, period.records):
+        fault = record.fault if record else None
+        is_fault = fault not in (None, "job.planned_stop")
         row, team = interval.name, team_of(interval.job)
         if interval.owner and owners_of[row] > 1:
             row = f"{interval.owner}/{row}"
@@ -218,12 +221,12 @@ def site_report(
         begin, end = max(interval.begin, period.since), min(interval.end, period.until)
         hours = (end - begin) / 3600
         is_stepless = interval.is_stepless or (interval.job, interval.run) in stepless
-        jobs[row, team].interruptions += bool(fault) and interval.use != "redo"
+        jobs[row, team].interruptions += is_fault and interval.use != "redo"
         _add(jobs[row, team], interval, hours, is_stepless=is_stepless)
         chart.add(interval, begin, end)
         if interval.use in OTHER_CAUSES:
             name = fault or OTHER_CAUSES[interval.use]
-            cause = causes.setdefault(name, LostTimeCause(cause=name, is_fault=bool(fault)))
+            cause = causes.setdefault(name, LostTimeCause(cause=name, is_fault=is_fault))
             cause.gpu_hours += interval.gpus * hours
             cause.times += interval.use != "redo"
     teams = (
@@ -338,10 +341,10 @@ class _Chart:
                 column.lost_gpu_hours += interval.gpus * seconds / 3600
 
 
-def _with_faults(
+def with_causes(
     intervals: Sequence[UsageInterval], records: Iterable[IncidentRecord]
-) -> Iterable[tuple[UsageInterval, str | None]]:
-    """Yield each interval with the fault that stopped its job.
+) -> Iterable[tuple[UsageInterval, IncidentRecord | None]]:
+    """Yield each interval with the incident that stopped its job.
 
     That is the first whose restart was ordered during the interval, or else the first serious one
     that was opened in it. Repeated steps have the fault of the stop before them.
@@ -352,13 +355,13 @@ def _with_faults(
         if "confirmed" not in record.times or record.details.merged_into:
             continue
         for job in _meant(record.restarts, record) if "restart" in record.times else ():
-            ordered[job].append((_wall(record, "restart"), record.fault))
+            ordered[job].append((_wall(record, "restart"), record))
         if record.response in NOTIFY:
             for job in _meant({record.subject.job or "", *(record.details.jobs or ())}, record):
-                opened[job].append((_opened(record), record.fault))
+                opened[job].append((_opened(record), record))
     for times in (*ordered.values(), *opened.values()):
-        times.sort()
-    last: dict[tuple[str, str], str | None] = {}
+        times.sort(key=itemgetter(0))
+    last: dict[tuple[str, str], IncidentRecord | None] = {}
     for interval in intervals:
         run = (interval.job, interval.run)
         if interval.use in ("restart", "pause", "start"):
@@ -378,7 +381,7 @@ def _meant(names: Collection[str], record: IncidentRecord) -> set[tuple[str, str
     }
 
 
-def _first_in(faults: _FaultTimes, interval: UsageInterval) -> str | None:
+def _first_in(faults: _FaultTimes, interval: UsageInterval) -> IncidentRecord | None:
     """Return the first fault during an interval, or else the last just before it.
 
     An interval or an incident without an id, as earlier releases wrote them, matches by its name.
@@ -388,8 +391,10 @@ def _first_in(faults: _FaultTimes, interval: UsageInterval) -> str | None:
     return next(filter(None, found), None)
 
 
-def _first_of(times: list[tuple[float, str]], interval: UsageInterval) -> str | None:
-    at = bisect_left(times, (interval.begin,))
+def _first_of(
+    times: list[tuple[float, IncidentRecord]], interval: UsageInterval
+) -> IncidentRecord | None:
+    at = bisect_left(times, interval.begin, key=itemgetter(0))
     if at < len(times) and times[at][0] <= interval.end:
         return times[at][1]
     return times[at - 1][1] if at and times[at - 1][0] >= interval.begin - EARLY_SECONDS else None

@@ -73,7 +73,7 @@ def judge_health(
         )
     if incidents:
         is_critical = any(alert.severity == "critical" and not alert.is_over for alert in alerts)
-        text = counted(incidents, "incident is open", "incidents are open")
+        text = counted(incidents, "incident needs attention", "incidents need attention")
         problems.append(
             HealthProblem(
                 HealthCheck.INCIDENTS,
@@ -151,7 +151,7 @@ def _of_jobs(jobs: Collection[JobStatus]) -> Iterator[HealthProblem]:
         for job in jobs
     )
     if stuck:
-        text = counted(stuck, "job is down and needs a person", "jobs are down and need a person")
+        text = counted(stuck, "job needs a person", "jobs need a person")
         yield HealthProblem(HealthCheck.JOBS, "failing", text, "follow the advice on each job")
     if idle > stuck:
         text = counted(idle - stuck, "job makes no steps", "jobs make no steps")

@@ -262,6 +262,8 @@ class RecentState:
 
     def on_signal(self, signal: Signal) -> None:
         """Note any other signal."""
+        if signal.kind == "link":
+            self._add_reading(signal)
         if signal.kind in HISTORY:
             if signal.job is not None and not is_writing(signal):
                 self._add_to_history(signal)

@@ -197,8 +197,9 @@ class StorageRule(Rule):
         clients = sorted(
             node for node, when in self._hanging[where].items() if now - when <= LASTS_SECONDS
         )
+        seconds = payload.seconds and round(payload.seconds, 2)
         text = signal.text or (
-            f"{payload.operation} on {where} of {signal.node} takes {payload.seconds} s"
+            f"{payload.operation} on {where} of {signal.node} takes {seconds} s"
             + (f" ({payload.error})" if payload.error else "")
         )
         piece = confirmation(now, "storage", signal.subject(), text)
