@@ -140,6 +140,13 @@ def test_a_node_is_blind_after_five_seconds_of_silence(seconds, blind_nodes):
     assert site.coverage.summary(CouncilView(), "n1").blind_nodes == 0
 
 
+def test_a_node_that_most_witnesses_hear_is_not_blind():
+    site = Site()
+    site.run("n1", "n2")
+    site.coverage.is_heard_by_majority = {"n2"}.__contains__
+    assert site.run("n1", seconds=30).is_complete
+
+
 def test_an_older_agent_or_a_malformed_report_leaves_the_collectors_unknown() -> None:
     site = Site()
     site.recent.on_heartbeat("n1")

@@ -381,6 +381,11 @@ class Leader:
             return []
         return self._council.expired_jobs(is_gone, self._clock.monotonic())
 
+    def is_heard_by_majority(self, node: str) -> bool:
+        """Return whether most witnesses get a node's heartbeats; only the leader knows that."""
+        quorum = self._council and self._council.quorum
+        return bool(quorum and quorum.majority_receives_heartbeats([node], self._clock.monotonic()))
+
     def without_views(self, up: Iterable[str]) -> list[str]:
         """Return which running witnesses send no views while others do, if this one leads."""
         now = self._clock.monotonic()

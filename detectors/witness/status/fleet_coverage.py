@@ -45,6 +45,7 @@ class FleetCoverage:
     def __init__(self, recent: RecentState, clock: Clock) -> None:
         self.store_gaps: Callable[[str], tuple[Gap, ...]] | None = None
         self.sensor_gaps: Callable[[str], tuple[Gap, ...]] = lambda _node: ()
+        self.is_heard_by_majority: Callable[[str], bool] = lambda _node: False
         self.maintained: set[str] = set()
         self._recent = recent
         self._clock = clock
@@ -92,7 +93,9 @@ class FleetCoverage:
         self, node: str, excused: Container[str], now: float, wall_offset: float
     ) -> tuple[Gap, ...]:
         heartbeat_t = self._recent.heard.get(node)
-        if heartbeat_t is not None and now - heartbeat_t <= SILENT_SECONDS:
+        if heartbeat_t is not None and (
+            now - heartbeat_t <= SILENT_SECONDS or self.is_heard_by_majority(node)
+        ):
             return self._reported.get(node, _UNREPORTED)
         if heartbeat_t is not None:
             gaps: tuple[Gap, ...] = (
