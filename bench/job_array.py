@@ -39,6 +39,9 @@ from testbed.large_job.receiver import receiver
 GPUS: Final = 8
 #: All processes share this machine, which a burst may keep busy for longer than the default.
 LEASE_SECONDS: Final = 15
+#: Faults under other jobs while the array ends, and the time between two, seconds.
+FAULTS: Final = 5
+FAULT_SECONDS: Final = 4.0
 #: How often etcd's size is printed after the array's end.
 REST_PARTS: Final = 6
 ROUTES: Final = (
@@ -68,7 +71,7 @@ COMMANDS: Final = (
     "false-alarm {incident}",
 )
 #: They wait for an answer of the job, which no emulated one gives. They are ended after 3 s.
-WAITING_COMMANDS: Final = ("save llm2", "move llm2 big2", "restart llm2")
+WAITING_COMMANDS: Final = ("save llm1", "move llm1 big1", "restart llm1")
 
 
 class Site:
@@ -84,7 +87,8 @@ class Site:
         ledger = (
             f'backend = "etcd"\nendpoints = ["{self.etcd_url}"]\nlease_seconds = {LEASE_SECONDS}\n'
         )
-        nodes = [*(f"n{node}" for node in range(-(-options.jobs // GPUS))), "big0", "big1", "big2"]
+        nodes = [f"n{node}" for node in range(-(-options.jobs // GPUS))]
+        nodes += (f"big{node}" for node in range(FAULTS + 2))
         (folder / "site.toml").write_text(
             '[site]\nmode = "act"\n'
             + "".join(settings.node_settings(node, gpus=GPUS) for node in nodes)
@@ -223,18 +227,20 @@ async def play(site: Site, options: argparse.Namespace) -> None:
     """Start the array, end it, and print the figures."""
     leader = await site.leader()
     tasks = range(options.jobs)
-    await site.send(start_of(f"llm{at}", at + 1, f"big{at}", 0) for at in range(3))
+    await site.send(start_of(f"llm{at}", at + 1, f"big{at}", 0) for at in range(FAULTS + 2))
     await site.send(
         start_of(f"slurm-{at + 100}", at + 100, f"n{at // GPUS}", at % GPUS) for at in tasks
     )
     print(f"Xid to webhook, as {len(tasks)} jobs start: {await site.fault('big0', leader)}")
     await asyncio.sleep(10)
     await site.send(exit_of(task, options.exit_code) for task in tasks)
-    print(f"Xid to webhook, as they end: {await site.fault('big1', leader)}")
     began = time.monotonic()
+    for node in range(2, FAULTS + 2):
+        print(f"Xid to webhook, as they end: {await site.fault(f'big{node}', leader)}")
+        await asyncio.sleep(FAULT_SECONDS)
     for part in range(1, REST_PARTS + 1):
         t, cpu_seconds = time.monotonic(), site.cpu_seconds(leader)
-        await asyncio.sleep(began + options.rest * part / REST_PARTS - t)
+        await asyncio.sleep(max(1.0, began + options.rest * part / REST_PARTS - t))
         cores = (site.cpu_seconds(leader) - cpu_seconds) / (time.monotonic() - t)
         size, revision = await site.etcd_size()
         print(
@@ -246,6 +252,8 @@ async def play(site: Site, options: argparse.Namespace) -> None:
         "webhooks:",
         dict(Counter(f"{hook['type']} {hook['data'].get('fault')}" for hook in site.webhooks)),
     )
+    rows = await site.client.ask(leader, "/v1/incidents?fold=sweeps")
+    print("rows of incidents:", dict(Counter(f"{row['fault']} {row['state']}" for row in rows)))
     if options.interfaces:
         await time_interfaces(site, leader)
     status = read_process_file(site.processes.pid(leader), "status")

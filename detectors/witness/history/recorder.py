@@ -26,6 +26,8 @@ from outrider.model.job_keys import id_of, name_of
 from outrider.signals import Signal
 
 ADVANCE_SECONDS: Final = 1.0
+#: With more jobs, the accounts are brought up to date less often, but at least at each write.
+JOBS_A_SECOND: Final = 2_000
 WRITE_SECONDS: Final = 10.0
 #: How long after a witness's start a job's steps may still be on their way to it, seconds.
 CATCH_UP_SECONDS: Final = 60.0
@@ -187,7 +189,8 @@ class HistoryRecorder:
         """Advance and write until cancelled."""
         write_at = self._clock.monotonic() + WRITE_SECONDS
         while True:
-            await asyncio.sleep(ADVANCE_SECONDS)
+            seconds = min(len(self._recent.jobs) / JOBS_A_SECOND, WRITE_SECONDS)
+            await asyncio.sleep(max(ADVANCE_SECONDS, seconds))
             self.advance()
             if self._clock.monotonic() >= write_at:
                 await self.write()

@@ -5,6 +5,7 @@ import heapq
 from detectors.core.cluster.job_state import JobState
 from detectors.core.leader.council_state import JobRecord
 from detectors.core.leader.incidents.incident_store import IncidentStore
+from detectors.core.leader.jobs.job_agenda import ALL_JOBS_MAX, Rotation
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.nodes.node_controller import NodeController
 from detectors.core.leader.scheduler_view import (
@@ -32,6 +33,9 @@ class JobArrivals:
         #: Alias of a job without ranks -> its key.
         self._listed: dict[str, str] = {}
         self._forgotten: list[JobState] = []
+        #: The records of the leader before, which are all checked at once. Later they take turns.
+        self._inherited = list(self._known.jobs)
+        self._turns = Rotation(ALL_JOBS_MAX)
         self._cluster.on_forget.append(self._forgotten.append)
         for state in self._cluster.jobs.values():
             record = self._known.job(state.key)
@@ -130,11 +134,14 @@ class JobArrivals:
 
     def forget_unknown(self, now: float) -> list[Decision]:
         """Forget the jobs that have ended while no witness led, and outdated ones without ranks."""
-        keys = self._known.jobs.keys() - self._cluster.jobs.keys()
+        records = self._known.jobs
         schedulers = self._nodes.table.schedulers.names
         surplus = self.surplus()
-        for key, record in self._known.jobs.items():
-            if (job := record.listed) is not None:
+        due = records.keys() & {*self._inherited, *self._turns.take(records), *surplus}
+        self._inherited = []
+        keys = {key for key in due if key not in self._cluster.jobs}
+        for key in due:
+            if (job := (record := records[key]).listed) is not None:
                 is_old = (job.has_ended or job.has_left) and now >= record.began_t + LISTED_SECONDS
                 if is_old or key in surplus or job.scheduler not in schedulers:
                     keys.add(key)
