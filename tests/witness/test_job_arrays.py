@@ -322,6 +322,7 @@ async def test_a_task_whose_vote_waits_behind_those_of_its_sweep_gets_no_notice(
         await site.wait(1, 3.0)
         site.end([task], 1)
     assert late and len(site.notices()) == 1
+    assert len(await site.witness.ledger.incidents()) == 1
     await site.wait(12, 3.0)
     assert len(site.notices()) == 2, "a cause that never comes holds nothing back for good"
 
@@ -465,7 +466,8 @@ async def test_a_commit_encodes_few_jobs_and_writes_those_that_have_changed(site
     monkeypatch.setattr(site.witness.ledger, "commit", commit)
     encode = Mock(wraps=state_changes._encode)
     monkeypatch.setattr(state_changes, "_encode", encode)
-    monkeypatch.setattr(site.witness.leader._council._expiries, "_count", 10)
+    council = site.witness.leader._council
+    council._expiries._count = council._arrivals._turns._count = 10  # in proportion to `TASKS`
     site.end([7, 300], 1)
     for _ in range(6):
         await site.wait(1, 3.0)

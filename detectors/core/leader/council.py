@@ -44,7 +44,7 @@ from outrider.signals import (
 
 #: How often expired votes are dropped, seconds.
 SWEEP_SECONDS: Final = 1.0
-#: Closed incidents that are kept, to recognize a fault that returns. Each commit writes them.
+#: Closed incidents that are kept, to recognize a fault that returns.
 CLOSED_MAX: Final = 300
 #: Kinds of operator commands, as signals with the source `operator` carry them.
 OPERATOR_KINDS: Final = frozenset(get_args(get_type_hints(OperatorEvent)["kind"]))

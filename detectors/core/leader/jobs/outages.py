@@ -350,6 +350,9 @@ class Outages:
         is_unseen = stop is not None and stop.kind == "hang" and self._known.recovery.guard.blind
         if stop is None or is_unseen or now < outage.quiet_until:
             return []
+        busy_t = min(self._store.counted_t, outage.uncovered_t + SWEEP_WAIT_SECONDS)
+        if now < busy_t + CAUSE_SECONDS and not self._store.is_wanted_back(state):
+            return []  # the votes on its exit may wait behind those on a sweep
         if own is None:
             record = self._known.job(state.key)
             listed = record.listed
@@ -368,9 +371,6 @@ class Outages:
             return [own.change(now, "suspected", response="watch")]
         if now < outage.uncovered_t + self._grace_seconds(stop):
             return []
-        busy_t = min(self._store.counted_t, outage.uncovered_t + SWEEP_WAIT_SECONDS)
-        if now < busy_t + CAUSE_SECONDS and not self._store.is_wanted_back(state):
-            return []  # the votes on its exit may wait behind those on a sweep
         # A hang that was merged into the closed cause is a fault of its own, and is restarted.
         decisions = self._lifecycle.revive(self._hang_keys(state), now)
         if (cause := self._cause(state)) is not None:
