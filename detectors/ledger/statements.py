@@ -292,7 +292,7 @@ def read_votes(
 
 def leader_state(database: sqlite3.Connection) -> LeaderState:
     """Return what a new leader starts from."""
-    meta = dict(database.execute("SELECT name, value FROM meta").fetchall())
+    meta = dict(database.execute("SELECT name, value FROM meta ORDER BY name").fetchall())
     rows = {name: text for name, text in meta.items() if name.startswith("/")}
     verdicts = database.execute("SELECT subject, incarnation, version FROM verdicts").fetchall()
     return LeaderState(

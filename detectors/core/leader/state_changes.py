@@ -64,8 +64,8 @@ class StateChanges:
     """Follows one council's state. Each result must be stored before the next is asked for.
 
     Attributes:
-        whole: the last state that was small.
-        rows: by name, those of a large one. It is stored in rows from then on.
+        whole: what is stored outside the rows.
+        rows: by name. A state that has been large stays in rows.
     """
 
     def __init__(self, state: CouncilState) -> None:
@@ -87,9 +87,9 @@ class StateChanges:
         whole = None
         if not self._watched:
             before, self.whole = self.whole, encode_state(state)
-            if self.whole == before or len(self.whole) <= WHOLE_BYTES_MAX:
-                return None if self.whole == before else self.whole, {}
-            whole = _encode({"version": state.version})  # by which earlier releases refuse it
+            if len(self.whole) <= WHOLE_BYTES_MAX:
+                return (None if self.whole == before else self.whole), {}
+            whole = self.whole = _encode({"version": state.version})  # earlier releases refuse it
             state.jobs = self._watched["/jobs"] = WatchedTable(state.jobs)
             state.outages = self._watched["/standstills"] = WatchedTable(state.outages)
         rows = dict(self._of_records("/incidents", state.incidents, self._incidents(decided)))
