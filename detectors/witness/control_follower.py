@@ -122,7 +122,7 @@ class ControlFollower:
         # A job that was submitted again has another id, and gets the spares of its name.
         self._rights.assigned = {
             key: assigned.get(key, assigned[job.job])
-            for key, job in self._engine.jobs.items()
+            for key, job in (self._engine.jobs.items() if assigned else ())
             if job.job in assigned
         }
         if self._node_keys is not None:
