@@ -104,16 +104,25 @@ class ViewReader:
 
     def __init__(self) -> None:
         self._parts: dict[str, WitnessView] = {}
+        #: Witness -> its newest view, if that was read ahead of its base.
+        self._early: dict[str, WitnessView] = {}
 
     def join(self, read: Iterable[Vote | WitnessView]) -> list[Vote | WitnessView]:
-        """Return the votes, and the whole views. One whose base is not there is left out."""
+        """Return the votes, and the whole views. One whose base is not there waits for it."""
         others = []
         for vote in read:
             if isinstance(vote, WitnessView) and vote.base and vote.base.part is not None:
                 self._parts[vote.key] = vote
             else:
                 others.append(vote)
-        whole = (self._whole(vote) if isinstance(vote, WitnessView) else vote for vote in others)
+        early, self._early = self._early, {}
+        for vote in others:
+            if isinstance(vote, WitnessView):
+                early.pop(vote.witness, None)
+        whole = (
+            self._whole(vote) if isinstance(vote, WitnessView) else vote
+            for vote in (*early.values(), *others)
+        )
         return list(filter(None, whole))
 
     def _whole(self, view: WitnessView) -> WitnessView | None:
@@ -125,6 +134,7 @@ class ViewReader:
             if part.witness == view.witness and part.base and part.base.number == about.number
         ]
         if len(parts) < about.parts:
+            self._early[view.witness] = view
             return None
         changed = set(about.changed)
 

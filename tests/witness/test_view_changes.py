@@ -64,6 +64,9 @@ def test_steps_of_many_jobs_are_not_written_each_second():
     assert sum(sizes) < 5000 + 30 * 30
 
 
-def test_a_view_without_its_base_is_left_out():
+def test_a_view_without_its_base_waits_for_it_and_counts_once():
     *parts, changes = ViewWriter().split(next(views(1, 2500, 1, 0)))
-    assert ViewReader().join([*parts[1:], changes]) == []
+    reader = ViewReader()
+    assert reader.join([*parts[:-1], changes]) == []
+    assert reader.join(parts[-1:]) == ViewReader().join([*parts, changes]) != []
+    assert reader.join([]) == []
