@@ -225,9 +225,8 @@ class EtcdLedger:
         return lease
 
     async def read_votes(self, after: int) -> tuple[int, list[Vote | WitnessView]]:
-        database = self._follower.database()
-        self._follower.replica.decode_votes()
-        return statements.read_votes(database, after, time.monotonic())
+        self._follower.database()  # raises if the connection is lost
+        return self._follower.replica.read_votes(after)
 
     # What goes through the log
 

@@ -12,6 +12,7 @@ import sqlite3
 import time
 import zlib
 from collections import OrderedDict
+from itertools import count, islice, takewhile
 from typing import Any, Final
 
 import msgspec
@@ -62,6 +63,8 @@ STALE_SECONDS: Final = 3.0
 RETRY_SECONDS: Final = 0.2
 #: A commit counts as one more entry for so many rows: a process that starts must apply each.
 ROWS_AN_ENTRY: Final = 20
+#: The oldest votes among which each read drops the expired ones.
+VOTES_EXPIRED_AT_ONCE: Final = 500
 #: Beginning of a value that has several votes.
 VOTES: Final = b"votes:"
 
@@ -181,6 +184,8 @@ Entry = (
     | AuditEntry
 )
 
+#: Of votes. They keep growing when a replica is replaced.
+_positions = count(1)
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(Entry)
 _vote_decoder = msgspec.json.Decoder(tuple[float, msgspec.Raw])
@@ -256,6 +261,8 @@ class Replica:
         self.refused_entries = 0
         #: Key -> a vote as stored, and when it arrived.
         self._new_votes: dict[str, tuple[bytes, float]] = {}
+        #: Key and witness -> the position of a decoded vote, when it expires, and the vote.
+        self._votes: dict[tuple[str, str], tuple[int, float, Vote | WitnessView]] = {}
         self._outcomes: OrderedDict[str, Any] = OrderedDict()
 
     def close(self) -> None:
@@ -310,10 +317,9 @@ class Replica:
         if value is not None and len(self._new_votes) < self._section.votes_max:
             self._new_votes[key] = (value, self._clock.monotonic())
 
-    def decode_votes(self) -> None:
-        """Put the new votes into their table, with what is left of their life."""
-        now = self._clock.monotonic()
-        votes = []
+    def read_votes(self, after: int) -> tuple[int, list[Vote | WitnessView]]:
+        """Return the valid votes after a position, with what is left of their life."""
+        now, votes = self._clock.monotonic(), self._votes
         for value, arrived in self._new_votes.values():
             try:
                 some = unpack_votes(value, arrived)
@@ -321,10 +327,23 @@ class Replica:
                 self.refused_entries += 1
                 continue
             for vote in some:
-                left = vote.expires_seconds - (now - arrived)
-                votes.append(msgspec.structs.replace(vote, expires_seconds=left))
+                votes.pop((vote.key, vote.witness), None)
+                votes[vote.key, vote.witness] = (
+                    next(_positions),
+                    arrived + vote.expires_seconds,
+                    vote,
+                )
         self._new_votes.clear()
-        statements.put_votes(self.database, votes, time.monotonic(), self._section.votes_max)
+        surplus = len(votes) - self._section.votes_max
+        for at, key in enumerate(list(islice(votes, max(surplus, 0) + VOTES_EXPIRED_AT_ONCE))):
+            if at < surplus or votes[key][1] <= now:
+                del votes[key]
+        new = list(takewhile(lambda entry: entry[0] > after, reversed(votes.values())))
+        return new[0][0] if new else after, [
+            msgspec.structs.replace(vote, expires_seconds=until - now)
+            for _, until, vote in reversed(new)
+            if until > now
+        ]
 
     def load(self, whole: bytes) -> None:
         """Read another process's compressed tables, and convert its times to this machine."""
@@ -550,10 +569,10 @@ class Follower:
 
     def _join_parts(self, name: str, value: bytes) -> bytes:
         """Return an entry's value, joined if it was written in parts."""
-        count = value.removeprefix(PARTS)
-        if count == value or not count.isdigit() or len(count) > 3:
+        parts = value.removeprefix(PARTS)
+        if parts == value or not parts.isdigit() or len(parts) > 3:
             return value
-        return b"".join(self._parts.pop(f"{name}/{index:06}", b"") for index in range(int(count)))
+        return b"".join(self._parts.pop(f"{name}/{index:06}", b"") for index in range(int(parts)))
 
     async def _advance_to(self, revision: int) -> None:
         self._broken_since = None

@@ -5,7 +5,6 @@
 
 import json
 import sqlite3
-import time
 import zlib
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -23,7 +22,6 @@ from detectors.ledger.statements import (
     encode_vote,
     incidents,
     leader_state,
-    read_votes,
 )
 from outrider.base.system.clock import ManualClock
 from outrider.config.ledger import LedgerSection
@@ -154,12 +152,11 @@ async def test_reads_the_entries_of_an_etcd_ledger(clock: ManualClock) -> None:
             replica.apply(f"log/{number}", zlib.compress(value.encode()), number)
         else:
             replica.vote(value, value.encode())
-    replica.decode_votes()
+    _, votes = replica.read_votes(0)
     assert replica.refused_entries == 0
     [incident] = incidents(replica.database, 10)
     assert (incident.view().fault, incident.state) == ("node.lost", "acting")
     assert leader_state(replica.database).claims == {"n10": incident.incident}
-    _, votes = read_votes(replica.database, 0, time.monotonic())
     assert len(votes) == 2
     replica.close()
 
