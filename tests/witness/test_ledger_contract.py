@@ -13,7 +13,7 @@ from support.etcd_leases import short_leases_expire_at_end
 from support.votes import make_vote
 from witness_doubles import CaughtUp
 
-from detectors.ledger import etcd, sqlite
+from detectors.ledger import protocol, sqlite
 from detectors.ledger.etcd import EtcdLedger
 from detectors.ledger.protocol import (
     AuditRecord,
@@ -191,7 +191,7 @@ async def test_a_vote_that_is_read_late_expires_at_the_same_time(
 ) -> None:
     ledger, _ = pair
     await ledger.put_votes([a_vote(expires=1000.0)])
-    for module in (etcd, sqlite):
+    for module in (protocol, sqlite):
         monkeypatch.setattr(
             module, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 700.0)
         )
