@@ -5,9 +5,12 @@ Needs the extra `notify`.
 
 import asyncio
 import dataclasses
+import hashlib
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol, cast
+
+import msgspec
 
 from alerts.page_text import Page, incident_pages
 from alerts.redact import Redactor
@@ -15,7 +18,7 @@ from alerts.secret_files import read_lines
 from alerts.sender import Attempt, Pager, SenderContext, no_answer
 from alerts.targets.chat_text import chat_format
 from alerts.targets.notify_services import alert_key, fitted_text, is_robot, post_to_robot, prepare
-from detectors.ledger.protocol import Ledger, OutboxRow
+from detectors.ledger.protocol import Control, Ledger, OutboxRow
 from outrider.base.errors import InputError
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
@@ -23,8 +26,17 @@ from outrider.incidents import ResultDetail
 
 #: Severity -> apprise's type of notification.
 NOTIFY_TYPES: Final = {"critical": "failure", "warning": "warning", "info": "info"}
-#: Rows of which it is remembered who has accepted them.
-_ROWS_MAX: Final = 1000
+#: Alerts whose last message is remembered.
+_ALERTS_MAX: Final = 1000
+#: The ledger's entry for an incident whose messages have arrived in part, and how long it stays.
+_PARTLY_SENT: Final = "partly_sent"
+_PARTLY_SENT_SECONDS: Final = 7 * 86_400.0
+
+
+class _Arrived(msgspec.Struct, frozen=True):
+    """Digests of a message and an address that has accepted it. The address is a secret."""
+
+    digests: set[str]
 
 
 class Notifier(Protocol):
@@ -62,8 +74,6 @@ class NotifySender(Pager):
         self._redactor = Redactor(settings.redact)
         self._make: Callable[[], Notifier] = make or _apprise
         self._addresses = read_lines(target.url_file)
-        #: Message -> the addresses that have accepted it, while others have not.
-        self._accepted: dict[str, set[str]] = {}
         #: Alert -> whether its last message was about its end.
         self._sent: dict[str, bool] = {}
         self._locks = weakref.WeakValueDictionary[str, asyncio.Lock]()
@@ -82,12 +92,24 @@ class NotifySender(Pager):
         if row.type == "test":
             title = f"Test from Outrider of {self._site}"
             page = Page(title=title, severity="info", body="This is only a test.", labels={})
-            return await self._notify(page, row.id)
+            return await self._notify(page, row.id, set())
         # Each row of an incident sends all of its alerts, and after an outage all are due at once.
         async with self._locks.setdefault(row.incident, asyncio.Lock()):
-            return await self._send_alerts(row)
+            key = f"{self.name} {row.incident}"
+            kept = await self._ledger.control(_PARTLY_SENT, key)
+            before = msgspec.json.decode(kept.body, type=_Arrived).digests if kept else set()
+            attempt = await self._send_alerts(row, arrived := set(before))
+            if attempt.outcome == "accepted":
+                arrived.clear()
+            if arrived != before:
+                body = msgspec.Raw(msgspec.json.encode(_Arrived(arrived)))
+                seconds = _PARTLY_SENT_SECONDS if arrived else 0
+                await self._ledger.put_control(
+                    Control(kind=_PARTLY_SENT, key=key, body=body, seconds_left=seconds)
+                )
+            return attempt
 
-    async def _send_alerts(self, row: OutboxRow) -> Attempt:
+    async def _send_alerts(self, row: OutboxRow, arrived: set[str]) -> Attempt:
         incident = await self._ledger.incident(row.incident)
         if incident is None:
             reason = "the ledger has no such incident any more"
@@ -106,23 +128,22 @@ class NotifySender(Pager):
                 attempt = attempt if attempt.reason_code == "accepted" else _filtered(why)
                 continue
             if self._sent.get(name, sent.get(name)) != page.over:
-                attempt = self.note(await self._notify(page, f"{name} {page.over}"))
+                attempt = self.note(await self._notify(page, f"{name} {page.over}", arrived))
                 if attempt.outcome != "accepted":
                     return attempt
             self._sent[name] = sent[name] = page.over
-            if len(self._sent) > _ROWS_MAX:
+            if len(self._sent) > _ALERTS_MAX:
                 del self._sent[next(iter(self._sent))]
         return dataclasses.replace(attempt, detail=ResultDetail(alerts=sent or None))
 
-    async def _notify(self, page: Page, message: str) -> Attempt:
-        accepted = self._accepted.setdefault(message, set())
-        if len(self._accepted) > _ROWS_MAX:
-            del self._accepted[next(iter(self._accepted))]
+    async def _notify(self, page: Page, message: str, arrived: set[str]) -> Attempt:
+        """Send a page to the addresses that lack it, and add those that accept it to `arrived`."""
 
         async def send(number: int, address: str) -> str:
-            why = "" if address in accepted else await self._notify_one(page, address)
+            digest = hashlib.sha256(f"{message} {address}".encode()).hexdigest()[:12]
+            why = "" if digest in arrived else await self._notify_one(page, address)
             if not why:
-                accepted.add(address)
+                arrived.add(digest)
             return why and f"address {number}: {why}"
 
         try:
@@ -133,7 +154,6 @@ class NotifySender(Pager):
             return no_answer(self._target.timeout_seconds)
         if refusals:
             return Attempt(outcome="retry", reason="; ".join(refusals), reason_code="unreachable")
-        self._accepted.pop(message, None)
         return Attempt(outcome="accepted", reason="notified", reason_code="accepted")
 
     async def _notify_one(self, page: Page, address: str) -> str:

@@ -77,7 +77,7 @@ async def notify(folder, address: str, sent: Page) -> None:
     sender = NotifySender(
         NotifyTarget(name="n", url_file=str(path), timeout_seconds=60.0), AlertsConfig(), None, "c"
     )
-    await sender._notify(sent, "row")
+    await sender._notify(sent, "row", set())
 
 
 async def posted(folder, address: str, sent: Page) -> str:

@@ -55,7 +55,7 @@ async def test_pagerduty_gets_one_alert_within_its_limit_that_the_end_resolves(s
     posted, _ = service
     pager = sender(tmp_path, "pagerduty://routing@key")
     for over in (False, True):
-        assert (await pager._notify(page(over), f"row {over}")).outcome == "accepted"
+        assert (await pager._notify(page(over), "row", set())).outcome == "accepted"
     (_, began), (_, ended) = posted
     summary = began["payload"]["summary"]
     assert len(summary.encode()) <= 1024 and summary.endswith(LINK)
@@ -71,12 +71,12 @@ async def test_a_refusal_in_the_body_is_a_failure_and_only_that_address_is_tried
     posted, answers = service
     robots = sender(tmp_path, "dingtalk://secret1@token1", "wecombot://key1")
     answers[refusing] = {"errcode": 45009, "errmsg": "api freq out of limit"}
-    attempt = await robots._notify(page(), "row")
+    attempt = await robots._notify(page(), "row", arrived := set())
     assert attempt.outcome == "retry" and "45009: api freq" in attempt.reason
     assert len(dict(posted)["/wecom"]["text"]["content"].encode()) <= 2048
     answers.clear()
     posted.clear()
-    assert (await robots._notify(page(), "row")).outcome == "accepted"
+    assert (await robots._notify(page(), "row", arrived)).outcome == "accepted"
     assert [path for path, _ in posted] == [refusing]
 
 

@@ -283,6 +283,32 @@ async def test_notifies_owner_of_own_jobs_only(leader: Leader, urls: Path) -> No
     assert (await owner.send(row("r", "incident.confirmed", incident="i3"), 0.0)).outcome == "retry"
 
 
+async def test_the_next_deliverer_pages_only_the_address_that_was_away(leader: Leader, urls: Path):
+    await write(leader, picture())
+    urls.write_text("good://chat\ngood://pager\n")
+    arrived, away = [], {"good://pager"}
+
+    class OneAddress(FakeNotifier):
+        def add(self, servers: str) -> bool:
+            self.address = servers
+            return True
+
+        async def async_notify(self, **_: str) -> bool:
+            arrived.extend({self.address} - away)
+            return self.address not in away
+
+    async def send_by_a_new_deliverer() -> str:
+        target = NotifyTarget(name="o", url_file=str(urls), timeout_seconds=60.0)
+        sender = NotifySender(target, AlertsConfig(), leader.ledger, "site", make=OneAddress)
+        return (await sender.send(row("r", "incident.confirmed", incident="i1"), 0.0)).outcome
+
+    assert [await send_by_a_new_deliverer() for _ in range(2)] == ["retry", "retry"]
+    away.clear()
+    assert await send_by_a_new_deliverer() == "accepted"
+    assert arrived == ["good://chat", "good://pager"]
+    assert await leader.ledger.controls() == []
+
+
 async def test_reports_line_of_invalid_address_without_showing_it(
     leader: Leader, urls: Path
 ) -> None:
