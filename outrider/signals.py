@@ -858,6 +858,7 @@ class RankWaits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         is_pending: an operation is unfinished. The rest is known if `calls` has not changed.
         still_s: since one began or ended; `timeout_s`: the longest of the unfinished ones.
         joined: group -> number of its newest collective; `pending`: the oldest of each group.
+        has_threads: another thread runs the script's own code, and may still make a missing call.
     """
 
     rank: int = 0
@@ -870,6 +871,7 @@ class RankWaits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     timeout_s: Number = 0.0
     joined: Annotated[dict[_CallName, int], msgspec.Meta(max_length=16)] = {}
     pending: Annotated[tuple[PendingCall, ...], msgspec.Meta(max_length=16)] = ()
+    has_threads: bool = False
 
 
 class DevicesAt(msgspec.Struct, frozen=True, kw_only=True, gc=False):

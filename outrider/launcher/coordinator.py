@@ -516,7 +516,7 @@ class Coordinator:
             self._stalls.is_left_running = True
             self.log.append(f"the job is left running ({text}); {refusal}")
         else:
-            self._fail(text, 1, now)
+            self._fail(text, 1, now, asks_site=not self._stalls.has_steps(now))
 
     def _fail(
         self,
@@ -529,6 +529,7 @@ class Coordinator:
         trained: bool = True,
         error: str = "",
         is_planned: bool = False,
+        asks_site: bool = True,
     ) -> None:
         """Record the first failure of the attempt; the later ones follow from it.
 
@@ -538,7 +539,7 @@ class Coordinator:
         """
         if self._failure is not None:
             return
-        site_acts = self._site_acts(now)
+        site_acts = asks_site and self._site_acts(now)
         wait = self.plan.order_seconds if site_acts else SETTLE_SECONDS
         if site_acts and is_planned and not self._drained_nodes:
             site_acts = False

@@ -35,6 +35,8 @@ class JobStalls:
         self._owner_seconds = owner_seconds
         self._log = log
         self._stall: Stall | None = None
+        #: The same answers, kept across steps: some ranks may hang while others train on.
+        self._lagging = Stall(0.0)
         self._step_t = 0.0
         self._has_stepped = False
         self._heard_t = -inf
@@ -49,6 +51,7 @@ class JobStalls:
         if self._stall is None:
             self._stall = Stall(self._step_t, owner_seconds=self._owner_seconds)
         self._stall.add(sample, ranks, now)
+        self._lagging.add(sample, ranks, now)
         self._heard_t = now
         self._is_news = True
 
@@ -57,13 +60,19 @@ class JobStalls:
         if step_t > self._step_t + SAME_STEP_SECONDS * bool(self._stall and self._has_stepped):
             if self._has_stepped:
                 self._longest_seconds = max(self._longest_seconds, step_t - self._step_t)
+            answers = self._lagging.ranks.items()
+            fresh = {number: rank for number, rank in answers if step_t < rank.t + FRESH_SECONDS}
+            is_left_running = self.is_left_running and bool(fresh)
             self.begin(step_t)
+            self._lagging.ranks = fresh
+            self.is_left_running = is_left_running
             self._has_stepped = True
 
     def begin(self, now: float) -> None:
         """Count from now on: an attempt begins."""
         self._step_t = now
         self._stall = None
+        self._lagging = Stall(0.0, owner_seconds=self._owner_seconds)
         self._has_stepped = False
         self._limit = HangLimit()
         self._reached_t = inf
@@ -78,12 +87,18 @@ class JobStalls:
         """Return whether ranks have lately answered that they make no steps."""
         return self._stall is not None and now <= self._heard_t + FRESH_SECONDS
 
+    def has_steps(self, now: float) -> bool:
+        """Return whether some rank has lately made a step. A site then sees no stall."""
+        return now < self._step_t + FRESH_SECONDS
+
     def reached_limit(self, size: int, now: float, *, site_acts: bool) -> HangLimit | None:
         """Log a long stall once; return its limit if the job is to be ended. Needs `is_stalled`."""
         stall = self._stall
         assert stall is not None
         if self._is_news:
             self._is_news = False
+            if self.has_steps(now) and (proof := self._proof_beside_steps(size)):
+                return proof
             is_marked = any(rank.waits.is_marked for rank in stall.ranks.values())
             is_training = self._has_stepped and not is_marked
             self._limit = hang_limit(
@@ -103,6 +118,20 @@ class JobStalls:
             return None
         self._reached_t = min(self._reached_t, now)
         return self._limit if now >= self._reached_t + SITE_LEAD_SECONDS * site_acts else None
+
+    def _proof_beside_steps(self, size: int) -> HangLimit | None:
+        """Return proof against ranks that others leave behind, and make theirs the stall."""
+        stall = self._lagging
+        began = [
+            rank.use_t if rank.use == "stopped" else rank.t - rank.waits.still_s
+            for rank in map(stall.ranks.__getitem__, stall.awaited_ranks(size))
+        ]
+        start_t = max(began, default=inf)
+        limit = hang_limit(stall, size, start_t, is_training=False)
+        if limit.ground != "proof" or not limit.is_reached(start_t, limit.seen_t):
+            return None
+        self._stall = Stall(start_t, dict(stall.ranks), self._owner_seconds)
+        return limit
 
     def describe(self, size: int, now: float) -> str:
         """Return for how long the job has made no step, and where its ranks are."""

@@ -63,7 +63,7 @@ from outrider.launcher.threads import in_thread
 from outrider.launcher.transport import PING_SECONDS, SILENT_SECONDS, TICK_SECONDS, LauncherError
 from outrider.model import timeout_order
 from outrider.protocol.lost_ranks import WRITER_COMMAND, LostRanks, WrittenSnapshot
-from outrider.protocol.start_times import Mark
+from outrider.protocol.start_times import Mark, Moment
 from outrider.snapshots.layout import job_folder
 
 #: Launchers that report a change of the job's spares to their agents.
@@ -317,18 +317,26 @@ class Launcher:
         last = (self._memory.marks(local_rank).get(Mark.LAST_STEP) for local_rank in self._ranks)
         return max((step.ns / 1e9 for step in last if step), default=0.0)
 
+    def _without_step(self, since_t: float) -> dict[int, int]:
+        """Return the process of each running rank that has made no step since then."""
+        return {
+            rank.rank: rank.pid
+            for local_rank, rank in self._ranks.items()
+            if rank.code is None
+            and self._memory.marks(local_rank).get(Mark.LAST_STEP, Moment()).ns / 1e9 < since_t
+        }
+
     async def _follow_stalls(self) -> None:
         """Send the coordinator the ranks' answers for as long as they make no steps."""
         while True:
             await asyncio.sleep(STALL_SECONDS)
-            start, step_t = self._start, self._last_step_t()
-            pids = {rank.rank: rank.pid for rank in self._ranks.values() if rank.code is None}
-            if start and pids and not self._stopping and time.monotonic() > step_t + STALL_SECONDS:
+            start, since_t = self._start, time.monotonic() - STALL_SECONDS
+            if start and not self._stopping and (pids := self._without_step(since_t)):
                 if self._agent is not None and self._options.plan.guards_checkpoints:
                     seen = combined(start.checkpoints, self._checkpoints() or start.checkpoints)
                     self._agent.report_resumes(resumes(seen))
                 sample = await self._stacks.sample(pids)
-                if self._last_step_t() == step_t:
+                if self._without_step(since_t).keys() >= pids.keys():
                     self._link.send(replace(self._make_ping(), stacks=(start.attempt, sample)))
 
     # --- what the coordinator asks for ---

@@ -12,7 +12,8 @@ from outrider.base.rank_environment import HANG_TIMEOUT, hang_timeout
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.messages import Checkpoints, Ping
 from outrider.parsers.dumps.stack_locations import stacks_data
-from outrider.parsers.dumps.stalls import Stall
+from outrider.parsers.dumps.stalls import Stall, hang_limit
+from outrider.sdk.watch.rank_waits import _without_batched
 from outrider.signals import StacksPayload
 from tests.launcher.test_coordinator import SimulatedJob
 
@@ -85,6 +86,58 @@ def test_a_hang_in_the_first_step_is_named_and_a_slow_start_is_not(in_step, monk
         }
         job.send(node, Ping(stacks=(1, msgspec.convert(stacks_data(stacks), StacksPayload))))
     assert ("the others wait for rank 0" in " ".join(job.coordinator.log)) == in_step
+
+
+def transfer(source, target, op="recv"):
+    return [f"gloo 0 0 {source}>{target}", 0, 2, op, [source, target]]
+
+
+@pytest.mark.parametrize(
+    ("calls", "use", "plan", "is_ended"),
+    [
+        ({1: transfer(2, 1), 2: transfer(1, 2)}, "idle", {}, True),
+        ({1: transfer(2, 1), 2: transfer(1, 2)}, "idle", {"hang_seconds": 0}, False),
+        ({1: transfer(2, 1), 2: transfer(0, 2)}, "idle", {"hang_seconds": 60}, False),
+        ({}, "stopped", {}, True),
+    ],
+    ids=["a circle", "off", "a chain", "a stopped rank"],
+)
+def test_proof_holds_while_other_ranks_make_steps(calls, use, plan, is_ended, monkeypatch):
+    job = running(**plan)
+    monkeypatch.setattr(job.coordinator, "_site_acts", lambda _: True)
+    for idle in range(1, 700):
+        job.now += 1
+        for number, node in enumerate(job.launchers):
+            rank = number + 1
+            waits = {"is_pending": True, "still_s": idle, "timeout_s": 600}
+            waits["pending"] = [calls.get(rank, transfer(0, rank))]
+            data = stacks_data({rank: [WAITS, json.dumps(waits)]}) | {"uses": {use: [1]}}
+            stacks = (1, msgspec.convert(data, StacksPayload)) if idle % 8 == 4 * number else None
+            seen = Checkpoints(int(CheckpointEvidence.SNAPSHOTS), "last.pt")
+            job.send(node, Ping(checkpoints=seen, stepped=(1, 0.0), stacks=stacks))
+        if job.layout.attempt > 1:
+            break
+    assert (30 <= idle <= 42) if is_ended else job.layout.attempt == 1
+
+
+@pytest.mark.parametrize(("op", "number", "ground"), [("broadcast", 5, "proof"), ("recv", 0, "")])
+def test_another_thread_may_make_a_missing_call_but_takes_back_no_wrong_one(op, number, ground):
+    calls = dict.fromkeys((0, 2), ("gloo 0 0", 5, 3, "all_reduce", [0, 1, 2]))
+    calls[1] = ("gloo 0 0", 5, 3, op, [0, 1, 2]) if number else transfer(0, 1)
+    waits = {"is_pending": True, "still_s": 30, "has_threads": True}
+    stacks = {rank: [WAITS, json.dumps(waits | {"pending": [calls[rank]]})] for rank in calls}
+    known = Stall(0.0)
+    known.add(msgspec.convert(stacks_data(stacks), StacksPayload), range(3), 30.0)
+    assert hang_limit(known, 3, 0.0, is_training=True).ground == ground
+    assert known.awaited_ranks(3) == [1]
+
+
+def test_the_legacy_backend_leaves_the_parts_of_a_finished_batch_unretired():
+    # As recorded by torch 2.15: an all-reduce, a batch of two transfers, and a receive.
+    rows = [(1, 0, True), (1, 1, False), (1, 1, False), (1, 1, True), (1, 2, False)]
+    keys = ("collective_seq_id", "p2p_seq_id", "retired")
+    entries = [dict(zip(keys, row, strict=True), pg_id=0) for row in rows]
+    assert [entry for entry in _without_batched(entries) if not entry["retired"]] == entries[-1:]
 
 
 def test_the_detection_counts_from_the_stall_if_a_continued_rank_ends_its_step():

@@ -89,6 +89,7 @@ class Stall:
         sites: the stacks at which ranks were found that wait for no peer.
         work_t: when a rank last read, wrote or compiled, or its collectives advanced.
         work_after_t: some of that work is known to have been done after this time.
+        is_closed: no other thread of a member can release the `circle`.
     """
 
     progress_t: float
@@ -99,6 +100,7 @@ class Stall:
     work_t: float = -inf
     work_after_t: float = -inf
     compile_t: float = -inf
+    is_closed: bool = False
     _circle: dict[str, list[int]] | None = None
     _calls: Counter[str] = field(default_factory=Counter)
     _ops: Counter[str] = field(default_factory=Counter)
@@ -203,7 +205,10 @@ class Stall:
         return f"the others wait for {name_ranks(odd)}; {stacks}" if 0 < len(odd) < size else stacks
 
     def circle(self, size: int) -> dict[str, list[int]]:
-        """Return the ranks that wait for each other, by operation, the rarest first."""
+        """Return the ranks that wait for each other, by operation, the rarest first.
+
+        Sets `is_closed`, and prefers such a circle.
+        """
         if self._circle is None:
             blocked = {
                 number: rank.waits
@@ -212,8 +217,11 @@ class Stall:
             }
             self._ops = Counter(waits.pending[0].op for waits in blocked.values())
             self._calls = Counter(_name_call(waits.pending[0]) for waits in blocked.values())
+            closed = _circle(blocked, size, {n for n in blocked if blocked[n].has_threads})
+            members = closed or _circle(blocked, size, set())
+            self.is_closed = bool(closed)
             self._circle = {}
-            for number in sorted(_circle(blocked, size), key=lambda at: (self._rarity(at), at)):
+            for number in sorted(members, key=lambda at: (self._rarity(at), at)):
                 self._circle.setdefault(_name_call(blocked[number].pending[0]), []).append(number)
         return self._circle
 
@@ -242,10 +250,14 @@ def _name_call(call: PendingCall) -> str:
     return call.op + f" of group {name}" * (name != "0")
 
 
-def _circle(blocked: Mapping[int, RankWaits], size: int) -> set[int]:
-    """Return the blocked ranks that wait for each other, whatever all other ranks may do."""
+def _circle(blocked: Mapping[int, RankWaits], size: int, may_call: set[int]) -> set[int]:
+    """Return the blocked ranks that wait for each other, whatever all other ranks may do.
+
+    Args:
+        may_call: ranks that may still make a missing call. They cannot take back a wrong one.
+    """
     while True:
-        awaited = _awaited(blocked, size)
+        awaited = _awaited(blocked, size, may_call)
         stuck = {
             number: waits
             for number, waits in blocked.items()
@@ -262,7 +274,9 @@ def _circle(blocked: Mapping[int, RankWaits], size: int) -> set[int]:
         members = needed
 
 
-def _awaited(blocked: Mapping[int, RankWaits], size: int) -> dict[PendingCall, set[int]]:
+def _awaited(
+    blocked: Mapping[int, RankWaits], size: int, may_call: set[int]
+) -> dict[PendingCall, set[int]]:
     """Return for each pending operation the blocked ranks without which it cannot complete."""
     joined: dict[str, dict[int, int]] = defaultdict(dict)
     callers: dict[tuple[str, int], dict[int, PendingCall]] = defaultdict(dict)
@@ -280,6 +294,7 @@ def _awaited(blocked: Mapping[int, RankWaits], size: int) -> dict[PendingCall, s
             absent -= arrived
             if not absent and len(arrived) + size - len(blocked) < call.size:
                 absent = blocked.keys() - arrived  # too few others are left to be its members
+            absent -= may_call
             if sequence:
                 absent.update(number for number, other in calls.items() if other.op != call.op)
             awaited[call] = absent
@@ -315,7 +330,7 @@ def hang_limit(
             limits.append(HangLimit(PROOF_SECONDS, reason, "proof", first.t))
     circle = stall.circle(size)
     members = [stall.ranks[number] for numbers in circle.values() for number in numbers]
-    if members and all(rank.waits.still_s >= PROOF_SECONDS for rank in members):
+    if stall.is_closed and all(rank.waits.still_s >= PROOF_SECONDS for rank in members):
         calls = [f"{name_ranks(numbers)} in {op}" for op, numbers in circle.items()]
         reason = f"its ranks wait for each other: {', '.join(calls[:PLACES_SHOWN])}"
         limits.append(HangLimit(PROOF_SECONDS, reason, "proof", min(rank.t for rank in members)))

@@ -10,6 +10,7 @@ import re
 import sys
 import time
 import traceback
+from collections.abc import Iterable
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
@@ -18,7 +19,7 @@ from typing import Any, Final
 CALLS_MAX: Final = 16
 #: Collectives to which all ranks must bring the same sizes.
 _EQUAL_SIZES: Final = ("all_reduce", "broadcast")
-_LIBRARIES: Final = (
+LIBRARIES: Final = (
     "<",
     sys.prefix + "/lib",
     sys.base_prefix + "/lib",
@@ -49,8 +50,7 @@ class WaitReader:
         found |= {"calls": calls, "is_pending": bool(pending)}
         if pending and is_still:  # the whole record takes tens of milliseconds
             found |= _pending_calls(_dumps(only_active=False))
-            if _has_own_threads(training_thread):  # one of them may still make the missing call
-                found.pop("pending", None)
+            found["has_threads"] = _has_own_threads(training_thread)
             found.setdefault("in_step", _is_in_step(training_thread, pending))
         return found
 
@@ -73,7 +73,7 @@ def has_pending_calls() -> bool:
 def _has_own_threads(training_thread: int) -> bool:
     """Return whether another thread runs the script's own code."""
     return any(
-        not frame.f_code.co_filename.startswith(_LIBRARIES)
+        not frame.f_code.co_filename.startswith(LIBRARIES)
         for thread, top in sys._current_frames().items()
         if thread != training_thread
         for frame, _ in traceback.walk_stack(top)
@@ -87,9 +87,21 @@ def _dumps(*, only_active: bool) -> list[Any]:
         return []
     configs = ",".join(c10d._world.pg_backend_config.values())
     names = set(re.findall(r":([\w-]+)", configs))
-    dump = sys.modules["torch"]._C._distributed_c10d._dump_fr_trace_json
+    native = sys.modules["torch"]._C._distributed_c10d
     names |= {"nccl2"} if "nccl" in names else set()
-    return [json.loads(dump(True, only_active, name)) for name in sorted(names)]
+    dumps = [json.loads(native._dump_fr_trace_json(True, only_active, n)) for n in sorted(names)]
+    if names & {"nccl", "nccl-legacy"}:  # the legacy backend has a recorder of its own
+        dump = json.loads(native._dump_nccl_trace_json(True, only_active))
+        if only_active and dump.get("entries"):
+            dump = json.loads(native._dump_nccl_trace_json(True, False))
+        entries = _without_batched(dump.get("entries", ()))
+        dumps.append(dump | {"entries": [e for e in entries if not (only_active and e["retired"])]})
+    return dumps
+
+
+def _without_batched(entries: Iterable[Any]) -> Iterable[Any]:
+    """Keep only the last entry of each batch: the legacy backend never retires the others."""
+    return {(e["pg_id"], e["collective_seq_id"], e["p2p_seq_id"]): e for e in entries}.values()
 
 
 def _pending_calls(dumps: list[Any]) -> dict[str, Any]:
@@ -116,6 +128,8 @@ def _pending_calls(dumps: list[Any]) -> dict[str, Any]:
                 number, size = 0, 0  # its peer is unknown, so it may complete
             else:
                 joined[group] = number
+                if backend == "nccl" and op.endswith("coalesced"):  # it may be of transfers
+                    number, size = 0, 0
             if not entry["retired"]:
                 op += f" {entry['input_sizes']}"[:40] if op in _EQUAL_SIZES else ""
                 pending.setdefault(
