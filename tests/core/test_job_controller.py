@@ -126,6 +126,22 @@ def test_a_late_fault_does_not_restart_an_attempt_that_has_left_the_node():
     assert restarts(cluster) == []
 
 
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_a_job_that_trains_leaves_a_slow_node_only_if_it_is_known_to_resume(has_snapshot):
+    cluster = running()
+    if has_snapshot:
+        cluster.signal("snapshot", job="j1", value=5, data={"state": "committed"})
+    cluster.stepping = False
+    for number in range(100, 700):
+        is_slow = number // 200 % 2 == 0 or number < 120
+        for rank in range(4):
+            compute = 5.2 if is_slow and rank == 1 else 3.6
+            data = {"attempt": 1, "step_s": 5.3, "compute_s": compute, "wait_s": 5.3 - compute}
+            cluster.signal("step", job="j1", rank=rank, value=number, data=data)
+        cluster.run(1)
+    assert bool(restarts(cluster)) == has_snapshot
+
+
 def test_a_node_that_keeps_its_failure_is_left_and_named_but_not_drained():
     cluster = running()
     fail_twice_on_n2(cluster)

@@ -196,7 +196,8 @@ class NodeSuspects:
     def _leave_slow_node(self, state: JobState, fault: str, now: float) -> list[Decision]:
         """Restart a job that still trains, if a spare takes the ranks of its suspect."""
         if (
-            self._planner.newest_restart(state)
+            state.committed_step < 0  # nothing shows that it would resume
+            or self._planner.newest_restart(state)
             or mode_of(self._store.policy, fault, [state]) != "act"
         ):
             return []
