@@ -373,7 +373,7 @@ class Coordinator:
             node.finished_ranks.add(exit_.local_rank)
             self._has_dropped_work |= exit_.has_dropped_work
             if not self._unfinished_ranks:
-                text = "the training is complete, but a restart has dropped work between two steps"
+                text = "the training is complete, but work is lost: see the ranks' last lines"
                 self._finish(int(self._has_dropped_work), text * self._has_dropped_work, now)
             return
         rank = self._first_ranks[name] + exit_.local_rank
