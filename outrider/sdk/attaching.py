@@ -127,7 +127,7 @@ def watch(trained: Iterable[Any]) -> Run:
 
 def _register(run: Run) -> Run:
     runs.append(run)
-    atexit.register(run.end)
+    atexit.register(run.end_at_exit)
     _watch_uncaught(run)
     return run
 

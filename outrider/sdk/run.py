@@ -21,6 +21,7 @@ from outrider.sdk.interrupts import DeferredInterrupt
 from outrider.sdk.log import info
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.refusals import Refusals
+from outrider.sdk.restore.dropped_work import fail_at_exit
 from outrider.sdk.run_start import RunStart
 from outrider.sdk.save.snapshotter import FINAL
 from outrider.sdk.save.step_copier import StepCopier
@@ -302,9 +303,21 @@ class Run:
     def _close(self, *, finished: bool) -> None:
         self.end(finished=finished)
         raise_thread_failure()
+        if (why := self._pop_why_unsaved()) and finished:
+            raise SnapshotError(why)
+
+    def end_at_exit(self) -> None:
+        """End a run that was not closed. The job's status shows what `close` would raise."""
+        self.end()
+        # After SIGTERM or an exception, the status has a meaning of its own.
+        is_cut_short = self._side.has_sigterm or hasattr(sys, "last_exc")
+        if os.getpid() == self._pid and (why := self._pop_why_unsaved()) and not is_cut_short:
+            info(f"{why}. So the job ends with status 1", always=True)
+            fail_at_exit()
+
+    def _pop_why_unsaved(self) -> str:
         why, self._why_last_unsaved = self._why_last_unsaved, ""
-        if why and finished:
-            raise SnapshotError(f"the last step, {self._last_saved}, is not saved: {why}")
+        return why and f"the last step, {self._last_saved}, is not saved: {why}"
 
     def end(self, *, finished: bool = False) -> None:
         """End the run as `close` does; `finished`: the script has completed its training."""

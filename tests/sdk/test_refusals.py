@@ -6,6 +6,8 @@ import itertools
 import os
 import random
 import stat
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -335,3 +337,32 @@ def test_a_full_disk_is_pruned_and_close_raises_if_that_is_not_enough(tmp_path, 
     else:
         assert kept == [0, 1]
         assert "the last step, 7, is not saved" in refusal(result)[1]
+
+
+UNCLOSED = """
+import errno, torch, outrider
+from outrider.snapshots import writer
+
+def write_shard(*_):
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+model = torch.nn.Linear(1, 1)
+run = outrider.attach(model=model)
+run.restore()
+with run.step():
+    if {is_full}:
+        writer.write_shard = write_shard
+print("exported")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_run_without_close_ends_with_status_1_if_its_last_step_is_not_saved(tmp_path, is_full):
+    command = [sys.executable, "-c", UNCLOSED.format(is_full=is_full)]
+    variables = {"OUTRIDER_SNAPSHOTS": str(tmp_path), "OUTRIDER_LOCAL_DIR": str(tmp_path)}
+    done = subprocess.run(
+        command, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, done.stdout) == (is_full, "exported\n"), done.stderr
+    assert ("the last step, 0, is not saved" in done.stderr) == is_full
