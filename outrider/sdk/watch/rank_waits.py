@@ -19,7 +19,7 @@ from typing import Any, Final
 CALLS_MAX: Final = 16
 #: Collectives to which all ranks must bring the same sizes.
 _EQUAL_SIZES: Final = ("all_reduce", "broadcast")
-LIBRARIES: Final = (
+_LIBRARIES: Final = (
     "<",
     sys.prefix + "/lib",
     sys.base_prefix + "/lib",
@@ -73,7 +73,7 @@ def has_pending_calls() -> bool:
 def _has_own_threads(training_thread: int) -> bool:
     """Return whether another thread runs the script's own code."""
     return any(
-        not frame.f_code.co_filename.startswith(LIBRARIES)
+        not frame.f_code.co_filename.startswith(_LIBRARIES)
         for thread, top in sys._current_frames().items()
         if thread != training_thread
         for frame, _ in traceback.walk_stack(top)
