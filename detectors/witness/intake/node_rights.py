@@ -20,6 +20,7 @@ No I/O; time is an argument.
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Final
 
 from msgspec import structs
@@ -234,10 +235,10 @@ class NodeRights:
         plain = signal if launch == sent else _with_launch(signal, launch)
         if (user := self._sender_of(plain)) is None:
             return plain
-        own = job_key(signal.job, own_id(launch, user))
+        own = _own_key(signal.job, launch, user)
         holder = self._holder(self._key_of(plain))
         is_free = holder == user or (holder is None and own not in self._reports)
-        if id_of(own) == launch or (is_free and own not in self._jobs):
+        if (is_free and own not in self._jobs) or id_of(own) == launch:
             return plain
         return _with_launch(signal, id_of(own))
 
@@ -474,6 +475,11 @@ class NodeRights:
         if known is None or known[0] is not job:
             known = self._members_of[key] = job, frozenset({node for node, _ in job.slots})
         return known[1]
+
+
+@lru_cache(maxsize=256)  # every rank of a job has the same
+def _own_key(name: str, launch: str, user: int) -> str:
+    return job_key(name, own_id(launch, user))
 
 
 def _with_launch(signal: Signal, launch: str) -> Signal:
