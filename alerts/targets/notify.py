@@ -121,6 +121,7 @@ class NotifySender(Pager):
             if other.target == self.name:
                 for name, is_over in (other.detail.alerts or {}).items():
                     sent[name] = sent.get(name, False) or is_over
+        failed = None
         work = await self.work_of(view := incident.view())
         for page in incident_pages(view, self._settings, self._site, self._redactor, work):
             name = alert_key(page)
@@ -128,13 +129,15 @@ class NotifySender(Pager):
                 attempt = attempt if attempt.reason_code == "accepted" else _filtered(why)
                 continue
             if self._sent.get(name, sent.get(name)) != page.over:
-                attempt = self.note(await self._notify(page, f"{name} {page.over}", arrived))
+                attempt = await self._notify(page, f"{name} {page.over}", arrived)
+                failed = failed or (attempt if attempt.outcome != "accepted" else None)
+                self.note(failed or attempt)
                 if attempt.outcome != "accepted":
-                    return attempt
+                    continue  # the other addresses must get the next alert too
             self._sent[name] = sent[name] = page.over
             if len(self._sent) > _ALERTS_MAX:
                 del self._sent[next(iter(self._sent))]
-        return dataclasses.replace(attempt, detail=ResultDetail(alerts=sent or None))
+        return failed or dataclasses.replace(attempt, detail=ResultDetail(alerts=sent or None))
 
     async def _notify(self, page: Page, message: str, arrived: set[str]) -> Attempt:
         """Send a page to the addresses that lack it, and add those that accept it to `arrived`."""

@@ -25,7 +25,7 @@ from alerts.commands import (
     read_report,
 )
 from alerts.disabled_targets import DisabledTarget, DisabledTargets
-from alerts.page_text import alert_name, incident_page
+from alerts.page_text import Page, alert_name, incident_page
 from alerts.redact import Redactor
 from alerts.sender import Attempt
 from alerts.targets.notify import NotifySender
@@ -283,8 +283,11 @@ async def test_notifies_owner_of_own_jobs_only(leader: Leader, urls: Path) -> No
     assert (await owner.send(row("r", "incident.confirmed", incident="i3"), 0.0)).outcome == "retry"
 
 
-async def test_the_next_deliverer_pages_only_the_address_that_was_away(leader: Leader, urls: Path):
+async def test_the_next_deliverer_pages_only_the_address_that_was_away(leader, urls, monkeypatch):
     await write(leader, picture())
+    labels = ({"cluster": "c", "incident": name} for name in ("fault", "outage"))
+    pages = [Page(title="t", severity="critical", body="b", labels=own) for own in labels]
+    monkeypatch.setattr("alerts.targets.notify.incident_pages", lambda *_: pages)
     urls.write_text("good://chat\ngood://pager\n")
     arrived, away = [], {"good://pager"}
 
@@ -303,9 +306,10 @@ async def test_the_next_deliverer_pages_only_the_address_that_was_away(leader: L
         return (await sender.send(row("r", "incident.confirmed", incident="i1"), 0.0)).outcome
 
     assert [await send_by_a_new_deliverer() for _ in range(2)] == ["retry", "retry"]
+    assert arrived == ["good://chat"] * 2
     away.clear()
     assert await send_by_a_new_deliverer() == "accepted"
-    assert arrived == ["good://chat", "good://pager"]
+    assert arrived == ["good://chat"] * 2 + ["good://pager"] * 2
     assert await leader.ledger.controls() == []
 
 
