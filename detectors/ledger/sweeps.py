@@ -13,7 +13,7 @@ from detectors.core.cluster.sweep_names import SWEEP_JOBS_MIN, SweepJob, sweep_j
 from detectors.core.leader.scheduler_view import ListedJob
 from detectors.ledger.protocol import StoredIncident
 from detectors.ledger.views import JobStatus, read_view
-from outrider.incidents import PROGRAM_FAILED
+from outrider.incidents import OPEN, PROGRAM_FAILED
 from outrider.signals import JobOwner
 
 #: In a smaller sweep, jobs that report steps are shown one by one, because each has its charts.
@@ -93,12 +93,18 @@ class _Record(msgspec.Struct):
 
 
 def fold_incidents(incidents: Iterable[StoredIncident]) -> list[StoredIncident]:
-    """Return one incident for those that share its notice, with their states as `others`."""
+    """Return one incident for those that share its notice, with their states as `others`.
+
+    Open ones are never hidden in the row of one that has ended: the first of them has their row.
+    """
     by_id = {incident.incident: incident for incident in incidents}
     groups: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    still_open: dict[str, str] = {}
     for name, incident in by_id.items():
         first = read_view(_Record, incident.json).extra.counted_in or ""
-        if first in by_id:
+        if first in by_id and incident.state in OPEN and by_id[first].state not in OPEN:
+            first = still_open.setdefault(first, name)
+        if first in by_id and first != name:
             groups[first][incident.state] += 1
         else:
             groups.setdefault(name, Counter())

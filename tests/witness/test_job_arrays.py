@@ -218,7 +218,7 @@ async def test_the_failures_of_a_sweep_are_one_incident_with_their_count(site):
     kinds = Counter(row.type for row in site.webhooks)
     assert kinds == {"incident.confirmed": 2, "incident.resolved": 2}
     ours, other = (found.view() for found in await site.witness.ledger.incidents())
-    assert "30 jobs of scan have failed" in ours.explanation
+    assert "30 jobs of scan have ended" in ours.explanation
     assert other.subject.job == "slurm-140" and "jobs of" not in other.explanation
 
 
@@ -275,7 +275,7 @@ async def test_restarted_tasks_share_a_notice_for_each_reason_and_each_gets_its_
     await site.wait(10, 3.0)
     assert sum(row.action == "restart" for row in site.webhooks) == 30
     (notice,) = site.notices()
-    assert "30 jobs of scan have failed" in notice.body
+    assert "30 jobs of scan have ended" in notice.body
     assert len(site.series("outrider_incident_open")) == 1
     assert site.series("outrider_sweep_jobs") == {("scan", "ada", "recovering"): 30}
     assert site.series("outrider_training_state") == {}

@@ -177,6 +177,11 @@ async def test_a_folded_sweep_leaves_room_for_older_incidents(client, ledger) ->
     ):
         async with client.get(f"/v1/incidents?limit=2{query}", headers=OPERATOR) as answer:
             assert [(row["incident"], row.get("others")) for row in await answer.json()] == rows
+    resolve = "UPDATE incidents SET state = 'resolved' WHERE incident = 'first'"
+    await ledger._write(lambda database: database.execute(resolve), "NORMAL")
+    async with client.get("/v1/incidents?limit=2&fold=sweeps", headers=OPERATOR) as answer:
+        rows = [(row["incident"], row.get("others")) for row in await answer.json()]
+    assert rows == [("b", {"confirmed": 1}), ("first", None)]
 
 
 async def test_refuses_an_unknown_state(client: Client, ledger: SqliteLedger) -> None:

@@ -244,10 +244,13 @@ export const OPEN = ["suspected", "confirmed", "acting", "recovering"];
 export const isOpen = (incident) => OPEN.includes(incident.state);
 
 /** The incidents that have rows: of a sweep's tasks, the one that counts the others. */
-export const listed = () => [...state.incidents.values()].filter((incident) => {
-  const first = state.incidents.get(incident.extra?.counted_in);
-  return !first || isOpen(first) !== isOpen(incident);
-});
+export function listed() {
+  const shown = new Set(); // those that are open while that one has ended, or the reverse, share a second row
+  return [...state.incidents.values()].filter((incident) => {
+    const first = state.incidents.get(incident.extra?.counted_in);
+    return !first || (isOpen(first) !== isOpen(incident) && !shown.has(first) && shown.add(first));
+  });
+}
 
 async function onHello(hello, base) {
   state.base = base;

@@ -103,4 +103,4 @@ def count_text(sweep: SweepFailures | None) -> str:
     """Return the end of the explanation of an incident that counts others."""
     if sweep is None or sweep.failed == 1:
         return ""
-    return f"; {sweep.failed:,} jobs of {sweep.name} have failed like this"
+    return f"; at least {sweep.failed:,} jobs of {sweep.name} have ended like this"
