@@ -59,7 +59,7 @@ from outrider.base.rank_environment import (
 )
 from outrider.base.redaction import secret_values
 from outrider.base.system.linux import pidfd_open
-from outrider.model.job_keys import job_key, own_id
+from outrider.model.job_keys import is_unguessable, job_key, own_id
 from outrider.signals import Signal
 
 _OUTRIDER_RUN = re.compile(r"(?:^|[/\0])outrider(?:\.cli\.shell)?\0run\0")
@@ -290,6 +290,8 @@ class Processes(Collector):
         self._secrets: dict[tuple[int, int], tuple[str, ...]] = {}
         #: (job, attempt, rank) -> its recent exit.
         self._exits: dict[tuple[str, int, int], _Exit] = {}
+        #: Ranks as they were before their user changed, as when an entry point gives up root.
+        self._former: list[RankProcess] = []
         self._tree = ProcessTree(())
         self._update = RankUpdate()
         #: Pid -> (current state, since when), and the state that was reported last.
@@ -629,6 +631,8 @@ class Processes(Collector):
                 rank, pod=pod_uid(cgroup), oom_file=oom_file, oom_kills=_read_oom_kills(oom_file)
             )
         else:
+            if before.job_user != rank.job_user and not is_unguessable(before.launch):
+                self._former.append(before)
             self._ranks[root] = replace(
                 rank, pod=before.pod, oom_file=before.oom_file, oom_kills=before.oom_kills
             )
@@ -659,7 +663,8 @@ class Processes(Collector):
         return self._ranks.pop(root)
 
     def _exit_signals(self, now: float) -> list[Signal]:
-        signals = []
+        signals = [self._exit_signal(rank, 0, now) for rank in self._former]
+        self._former.clear()
         ready = {descriptor for descriptor, _ in self._epoll.poll(0)}
         for root, program in self._programs.items():
             if program.descriptor is not None and program.descriptor in ready:

@@ -5,7 +5,6 @@ pass the job's uid on as `OUTRIDER_LAUNCH`. For other jobs only the time of thei
 """
 
 import json
-import re
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Final
@@ -14,17 +13,16 @@ from alerts.schedulers.base import TimedOrder
 from alerts.schedulers.kube_objects import FENCE, Owner
 from alerts.webhook_schema import Data
 from outrider.base.json_types import JsonObject
-from outrider.model.job_keys import given_id, job_id_of
+from outrider.model.job_keys import given_id, is_unguessable, job_id_of
 
 #: Label of a JobSet's pods with its uid.
 _JOBSET_UID: Final = "jobset.sigs.k8s.io/jobset-uid"
-_UID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _VARIABLE: Final = "OUTRIDER_LAUNCH"
 
 
 def is_uid(launch: str | None) -> bool:
     """Return whether a submission is named as Kubernetes names its objects."""
-    return bool(launch and _UID.fullmatch(given_id(launch)))
+    return is_unguessable(given_id(launch or ""))
 
 
 def has_launch(pod: JsonObject, launch: str | None) -> bool:

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from detectors.ledger.protocol import Ledger
-from outrider.model.job_keys import job_key
+from outrider.model.job_keys import is_unguessable, job_key
 from outrider.protocol.wire import Order
 
 #: Orders in one answer.
@@ -102,7 +102,9 @@ class OrderBoard:
 
     def _encode(self, order: Order) -> bytes:
         """Add the job's user: on a node, another user's job may have the same name and id."""
-        user = self._user_of(job_key(order.job, order.launch)) if order.job else None
+        user = None
+        if order.job and not is_unguessable(order.launch or ""):
+            user = self._user_of(job_key(order.job, order.launch))
         return msgspec.json.encode(msgspec.structs.replace(order, user=user))
 
     async def wait(self, node: str, seconds: float) -> None:

@@ -6,9 +6,11 @@ one id can have several trainings, and because logs and site files give no id. T
 use keys. What leaves it, such as a webhook or an order, has the name and the id as two fields.
 
 Users choose names and ids, so a job is also one user's. An agent's keys always have the user
-(`own_id`). A witness adds it only to a job whose name and id another user's job already has.
+(`own_id`). A witness adds it only to a job whose name and id another user's job already has,
+unless that id cannot be guessed.
 """
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
@@ -16,6 +18,7 @@ from typing import Final
 from outrider.base.rank_environment import is_user_id
 
 _SPARE_OF: Final = "outrider-spare-of="
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def job_key(name: str, job_id: object = None) -> str:
@@ -43,6 +46,11 @@ def id_for_user(launch: str, uid: int) -> str:
 def own_id(launch: str, uid: int) -> str:
     """Return an id that no other user's job can have: `4711.user-1000`, or `user-1000`."""
     return f"{given_id(launch)}.user-{uid}" if job_id_of(launch) else f"user-{uid}"
+
+
+def is_unguessable(launch: str) -> bool:
+    """Return whether an id is a UUID. That is one job, also in pods with user IDs of their own."""
+    return _UUID.fullmatch(launch) is not None
 
 
 def given_id(launch: str) -> str:

@@ -141,3 +141,18 @@ def test_the_exit_of_one_users_job_is_not_that_of_anothers_with_its_name(node: S
     assert node.witness.first("job", job="j").data["launch"] == f"user-{OWNER}"
     node.launcher(OTHER).send({"exit": EXIT["exit"] | {"launch": ""}})
     assert node.witness.first("process_exit", job="j").data["launch"] == f"user-{OTHER}"
+
+
+@as_root
+def test_an_entry_point_that_gives_up_root_leaves_no_job_of_root(node: SharedNode) -> None:
+    script = f"cat; exec setpriv --reuid {OWNER} --regid {OWNER} --clear-groups sleep 600"
+    place = {"RANK": "0", "WORLD_SIZE": "1", "OUTRIDER_JOB": JOB["job"], "OUTRIDER_LAUNCH": "7"}
+    place |= {"OUTRIDER_AGENT": str(node.socket), "PATH": "/usr/bin"}
+    with subprocess.Popen(["/bin/sh", "-c", script], env=place, stdin=subprocess.PIPE) as rank:
+        try:
+            assert node.users_of("job", 1) == [0]
+            rank.stdin.close()
+            assert node.users_of("job", 2) == [0, OWNER]
+            assert node.users_of("process_exit", 1) == [0]
+        finally:
+            rank.kill()

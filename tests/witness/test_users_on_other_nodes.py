@@ -135,3 +135,12 @@ def test_schedulers_and_receivers_get_the_id_that_they_gave() -> None:
     drain = for_receiver(json.dumps({"data": {"job_keys": [f"llm@{launch}", "llm@user-5"]}}))
     assert json.loads(drain)["data"]["job_keys"] == ["llm@7.task2", "llm@user-5"]
     assert job_id_of(launch) == job_id_of(own_id("7", 1000)) == "7"
+
+
+async def test_pods_with_user_ids_of_their_own_are_one_job(site: Site, owner: int):
+    uid = "6f1d0c52-93ab-4e0e-8a53-0b7c2f4d9e11"
+    for rank, (node, user) in enumerate((("n1", owner), ("n2", OTHER))):
+        site.send(about("job", node, 1, members=[[rank, 0]], world=2, user=user, launch=uid))
+    assert {key: nodes for key, (_, nodes) in site.jobs().items()} == {f"llm@{uid}": ["n1", "n2"]}
+    order = Order(number=1, id="o", order="publish", job="llm", launch=uid)
+    assert json.loads(site.witness.order_board._encode(order)).get("user") is None

@@ -29,7 +29,7 @@ from detectors.witness.intake.job_descriptions import Slots
 from detectors.witness.intake.job_membership import typed_job
 from detectors.witness.intake.job_reports import JobReport, JobReports, StartReports
 from outrider.model.fleet import Job
-from outrider.model.job_keys import given_id, id_of, job_key, name_of, own_id
+from outrider.model.job_keys import given_id, id_of, is_unguessable, job_key, name_of, own_id
 from outrider.signals import Signal, reported_key
 
 #: Kinds that witnesses and operators produce, never agents.
@@ -233,7 +233,7 @@ class NodeRights:
         sent = str(signal.data.get("launch") or "")
         launch = given_id(sent)  # only witnesses add a user
         plain = signal if launch == sent else _with_launch(signal, launch)
-        if (user := self._sender_of(plain)) is None:
+        if is_unguessable(launch) or (user := self._sender_of(plain)) is None:
             return plain
         own = _own_key(signal.job, launch, user)
         holder = self._holder(self._key_of(plain))
@@ -451,7 +451,7 @@ class NodeRights:
             attempt
             for world, user, attempt in same.runs
             if world == report.world
-            if user == report.user or 0 in (user, report.user)
+            if user == report.user or 0 in (user, report.user) or is_unguessable(id_of(key))
         ]
         if not attempts or any(rank in same.ranks for rank in report.ranks):
             return False
