@@ -20,7 +20,7 @@ from detectors.core.cluster.job_state import JobState
 from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.incidents.causality import is_about_job
-from detectors.core.leader.incidents.quorum import WITNESS_SECONDS
+from detectors.core.leader.incidents.quorum import WITNESS_SECONDS, Quorum
 from detectors.core.leader.orders.gate import FENCE_LEAD_MAX
 from detectors.core.leader.orders.pages import Mute
 from detectors.core.leader.scheduler_view import SchedulerView, SchedulerViews
@@ -117,6 +117,7 @@ class CouncilLike(Protocol):
     """What the leader needs of a council."""
 
     state: CouncilState
+    quorum: Quorum
 
     def observe(self, event: Any, now: float) -> list[Decision]: ...
 
