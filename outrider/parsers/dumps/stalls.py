@@ -217,9 +217,11 @@ class Stall:
             }
             self._ops = Counter(waits.pending[0].op for waits in blocked.values())
             self._calls = Counter(_name_call(waits.pending[0]) for waits in blocked.values())
-            closed = _circle(blocked, size, {n for n in blocked if blocked[n].has_threads})
-            members = closed or _circle(blocked, size, set())
-            self.is_closed = bool(closed)
+            may_call = {number for number, waits in blocked.items() if waits.has_threads}
+            members = _circle(blocked, size, may_call)
+            self.is_closed = bool(members)
+            if may_call and not members:
+                members = _circle(blocked, size, set())
             self._circle = {}
             for number in sorted(members, key=lambda at: (self._rarity(at), at)):
                 self._circle.setdefault(_name_call(blocked[number].pending[0]), []).append(number)
