@@ -130,9 +130,9 @@ class NotifySender(Pager):
                 continue
             if self._sent.get(name, sent.get(name)) != page.over:
                 attempt = await self._notify(page, f"{name} {page.over}", arrived)
-                failed = failed or (attempt if attempt.outcome != "accepted" else None)
                 self.note(failed or attempt)
                 if attempt.outcome != "accepted":
+                    failed = failed or attempt
                     continue  # the other addresses must get the next alert too
             self._sent[name] = sent[name] = page.over
             if len(self._sent) > _ALERTS_MAX:
