@@ -632,6 +632,7 @@ class SnapshotTarget(msgspec.Struct, frozen=True, kw_only=True):
     ranks: tuple[int, ...]
     step: int | None = None
     launch: str | msgspec.UnsetType = msgspec.UNSET
+    user: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):

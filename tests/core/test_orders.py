@@ -186,7 +186,7 @@ def test_a_lost_node_leads_to_a_drain_a_snapshot_a_quarantine_and_a_restart_on_a
     assert names(actions) == CLOSED_FIRST
     assert [action.target for action in actions] == [
         NodeTarget(node="n2"),
-        SnapshotTarget(job="j1", attempt=2, ranks=(0, 1, 3)),
+        SnapshotTarget(job="j1", attempt=2, ranks=(0, 1, 3), user=1001),
         NodeTarget(node="n2"),
         RestartTarget(
             job="j1",

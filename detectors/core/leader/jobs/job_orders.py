@@ -204,6 +204,7 @@ class JobOrders:
         target = SnapshotTarget(
             job=state.name,
             launch=state.launch or msgspec.UNSET,
+            user=msgspec.UNSET if state.user is None else state.user,
             attempt=state.attempt,
             ranks=tuple(rank for rank in range(state.size) if rank not in dead),
         )
