@@ -1,6 +1,6 @@
 """A sweep whose jobs all fail, against a real witness and ledger, in simulated time.
 
-python bench/many_jobs.py [--jobs 4000]
+python bench/many_jobs.py [--jobs 4000] [--restart]
 """
 
 import argparse
@@ -22,13 +22,15 @@ from testbed.stepped_witness import SteppedClock, SteppedWitness
 
 GPUS: Final = 8
 FAILING_SECONDS: Final = 240
+SELECTOR: Final = '[[policy.selected_jobs]]\nmode = "act"\nnames = ["slurm-*"]\n'
 
 
-async def measure(folder: Path, jobs: int) -> None:
+async def measure(folder: Path, jobs: int, *, restart: bool) -> None:
     """Start the jobs, let them exit with 1, and print the cost of the leader's turns."""
     clock = SteppedClock()
     fleet = "".join(node_settings(f"n{node}", gpus=GPUS) for node in range(-(-jobs // GPUS)))
-    witness = SteppedWitness(folder, '[site]\nmode = "act"\n' + fleet, clock, 50_000)
+    settings = '[site]\nmode = "act"\n' + (SELECTOR if restart else "") + fleet
+    witness = SteppedWitness(folder, settings, clock, 50_000)
     webhooks: Counter[str] = Counter()
 
     def tell(number: int, kind: str, rank: int | None = None, **data: Any) -> None:
@@ -82,10 +84,11 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--jobs", type=int, default=4_000)
+    parser.add_argument("--restart", action="store_true", help="order restarts, which never come")
     options = parser.parse_args()
     set_up_logs(logging.WARNING)
     with tempfile.TemporaryDirectory() as folder:
-        asyncio.run(measure(Path(folder), options.jobs))
+        asyncio.run(measure(Path(folder), options.jobs, restart=options.restart))
 
 
 if __name__ == "__main__":

@@ -223,7 +223,7 @@ async def test_the_failures_of_a_sweep_are_one_incident_with_their_count(site):
 
 
 @pytest.mark.parametrize("order", [range(20), range(19, -1, -1)], ids=["oldest", "newest"])
-@pytest.mark.parametrize("failed", [(), (0,), (7, 8)])
+@pytest.mark.parametrize("failed", [(), (0,), (7,), (7, 8)])
 async def test_tasks_that_a_cancel_has_killed_are_not_counted_as_failed(site, order, failed):
     await site.answer({})
     site.start(range(20))
@@ -237,9 +237,29 @@ async def test_tasks_that_a_cancel_has_killed_are_not_counted_as_failed(site, or
     await site.wait(20, 3.0)
     await site.wait(12, SWEEP_SECONDS / 10)
     assert len(site.notices()) == bool(failed)
+    for notice in site.notices():
+        assert msgspec.json.decode(notice.body)["data"]["job"] in [
+            f"slurm-{n + 100}" for n in failed
+        ]
     (incident,) = await site.witness.ledger.incidents()
     assert incident.state == "resolved"
     assert "20 jobs" not in incident.view().explanation
+
+
+async def test_a_notice_does_not_name_a_task_of_which_the_scheduler_has_said_nothing(site):
+    await site.answer({})
+    site.start(range(20))
+    await site.wait(1)
+    site.end(range(20), -9)
+    for _ in range(20):
+        await site.answer({9: "failed"})
+        await site.wait(1, 3.0)
+    await site.answer(dict.fromkeys(range(20), "cancelled") | {9: "failed"})
+    await site.wait(20, 3.0)
+    await site.wait(12, SWEEP_SECONDS / 10)
+    (notice,) = site.notices()
+    assert msgspec.json.decode(notice.body)["data"]["job"] == "slurm-109"
+    assert await site.firing() == []
 
 
 @pytest.mark.parametrize(
@@ -292,6 +312,26 @@ async def test_restarted_tasks_share_a_notice_for_each_reason_and_each_gets_its_
     assert following.job != urgent.job, "the other jobs are still down"
     await site.train(range(30))
     assert await site.firing() == []
+
+
+@pytest.mark.usefixtures("in_rows")
+async def test_tasks_that_wait_for_their_restarts_cost_a_turn_little(site, monkeypatch):
+    await site.train(range(TASKS))
+    site.end(range(TASKS), 1)
+    await site.wait(24)
+    assert sum(row.action == "restart" for row in site.webhooks) == TASKS
+    council = site.witness.leader._council
+    reconcile = Mock(side_effect=council._reconciler._reconcile)
+    monkeypatch.setattr(council._reconciler, "_reconcile", reconcile)
+    monkeypatch.setattr(council, "muted_by", muted_by := Mock(side_effect=council.muted_by))
+    await site.wait(1)
+    assert reconcile.call_count <= QUEUED_AT_ONCE + 1
+    site.break_gpu(f"n{TASKS // 8}")
+    await site.wait(2)
+    assert [row.action for row in site.webhooks].count("drain") == 1
+    assert 0 < muted_by.call_count < 10
+    stored = decode_state((await site.witness.ledger.leader_state()).council)
+    assert stored == decode_state(encode_state(council.state))
 
 
 async def test_tasks_that_fail_and_come_back_one_by_one_have_one_notice(site):
@@ -493,6 +533,7 @@ async def test_the_rows_are_the_whole_state_after_each_turn_and_under_the_next_l
             assert [*stored.incidents, *stored.jobs] == [*state.incidents, *state.jobs]
             assert leader.known()[0].jobs.keys() == stored.jobs.keys()
 
+    leader._changes._turns._count = 0  # no change may depend on its turn
     site.start(range(30))
     await site.train(range(30, 42))
     site.end(range(10), 1)

@@ -12,11 +12,13 @@ needs its restart, when the incident is confirmed or gets an answer, and for all
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from itertools import filterfalse
 from typing import Final
 
+from detectors.core.leader.incidents.causality import is_about_job
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.incidents.lifecycle import HOST_OUTAGE_FAULTS
-from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE, Rotation
+from detectors.core.leader.jobs.job_agenda import ALL_JOBS_MAX, QUEUED_AT_ONCE, Rotation
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.jobs.restart_needs import calls_for_restart
 from detectors.core.leader.nodes.node_controller import NodeController
@@ -42,12 +44,14 @@ class Reconciler:
         self._nodes = nodes
         self._jobs = jobs
         self._queue: deque[str] = deque()
-        #: The failures of a sweep, which need nothing but their end.
-        self._counted = Rotation(QUEUED_AT_ONCE)
+        #: Incidents that only wait, of which a pass takes a few in turn.
+        self._waiting: dict[str, None] = {}
+        self._turns = Rotation(QUEUED_AT_ONCE)
 
     def start_over(self) -> None:
         """Begin the next pass with the most urgent incidents: a hold on them has ended."""
         self._queue.clear()
+        self._waiting = {}
 
     def run_pass(self, now: float) -> list[Decision]:
         """Compare what is with what should be, for all nodes and jobs."""
@@ -59,7 +63,8 @@ class Reconciler:
         decisions += self.settle(now)
         if not self._queue:
             faults = (name for names in self._known.node_faults.values() for name in names)
-            own = (name for name, found in store.open.items() if not found.details.counted_in)
+            others = filterfalse(self._waiting.__contains__, store.open)
+            own = (name for name in others if not store.open[name].details.counted_in)
             names = dict.fromkeys([*own, *faults])
             self._queue += sorted(
                 names, key=lambda name: not calls_for_restart(store.incidents[name])
@@ -67,12 +72,24 @@ class Reconciler:
         due = dict.fromkeys(self._jobs.restart_causes[: INCIDENTS_AT_ONCE // 2])
         while self._queue and len(due) < INCIDENTS_AT_ONCE:
             due[self._queue.popleft()] = None
-        counted = (name for name, found in store.open.items() if found.details.counted_in)
-        due |= dict.fromkeys(self._counted.take(counted))
+        if self._turns.has_ended:
+            self._waiting = dict.fromkeys(filter(self._only_waits, store.open))
+        due |= dict.fromkeys(self._turns.take(self._waiting))
         decisions += self.settle(now, filter(None, map(store.incidents.get, due)))
         for repair in self._nodes.wanted_repairs(now):
             decisions += self._submit([repair], now)
         return decisions + self._jobs.publish(now) + self.settle(now)
+
+    def _only_waits(self, name: str) -> bool:
+        """Return whether an incident is one of a crowd, and needs nothing by itself.
+
+        The failures that a sweep counts wait for their end. Another incident about a job is woken
+        when the job needs its restart.
+        """
+        incident, orders = self._store.open[name], self._known.recovery.requests.get(name)
+        is_in_crowd = len(self._store.open) > ALL_JOBS_MAX and is_about_job(incident)
+        is_told = incident.state in CONFIRMED and not (orders and orders.is_page_due)
+        return bool(incident.details.counted_in) or (is_in_crowd and is_told)
 
     def settle(self, now: float, woken: Iterable[Incident] = ()) -> list[Decision]:
         """Look at the incidents that have changed, and at those that an event has `woken`."""

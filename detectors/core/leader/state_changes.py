@@ -14,13 +14,14 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from detectors.core.leader.council_state import CouncilState
+from detectors.core.leader.incidents.causality import is_about_job
 from detectors.core.leader.jobs.job_agenda import ALL_JOBS_MAX, Rotation
 from detectors.core.leader.stored_state import encode_state
 
 #: Up to this size, some hundred incidents or jobs, a state is written whole.
 WHOLE_BYTES_MAX: Final = 256 << 10
-#: The objects outside the tables of jobs and incidents that have a row for each member.
-_SPLIT: Final = ("doubted", "unvoted", "nodes", "node_faults", "recovery", "requests", "actions")
+#: The objects outside the tables of records that have a row for each member.
+_SPLIT: Final = ("doubted", "unvoted", "nodes", "node_faults", "recovery")
 
 _encode = msgspec.json.Encoder().encode
 _members = msgspec.json.Decoder(dict[str, Raw]).decode
@@ -76,14 +77,14 @@ class StateChanges:
         self._known: defaultdict[str, dict[str, tuple[str, Raw]]] = defaultdict(dict)
         self._numbers = count()
         self._watched: dict[str, WatchedTable[Any]] = {}
-        self._counted = Rotation(ALL_JOBS_MAX)
+        self._turns = Rotation(ALL_JOBS_MAX)
 
     def take(self, decided: Iterable[str]) -> tuple[bytes | None, dict[str, str]]:
         """Return what replaces all that is stored, if anything, and the rows that have changed.
 
         A deleted row is empty. `decided`: the incidents with decisions since the last call.
         """
-        state = self._state
+        state, recovery = self._state, self._state.recovery
         whole = None
         if not self._watched:
             before, self.whole = self.whole, encode_state(state)
@@ -92,24 +93,31 @@ class StateChanges:
             whole = self.whole = _encode({"version": state.version})  # earlier releases refuse it
             state.jobs = self._watched["/jobs"] = WatchedTable(state.jobs)
             state.outages = self._watched["/standstills"] = WatchedTable(state.outages)
+            recovery.requests = self._watched["/recovery/requests"] = WatchedTable(
+                recovery.requests
+            )
+            recovery.actions = self._watched["/recovery/actions"] = WatchedTable(recovery.actions)
         rows = dict(self._of_records("/incidents", state.incidents, self._incidents(decided)))
         for path, table in self._watched.items():
             rows.update(self._of_records(path, table, list(table.used)))
             table.used.clear()
-        others = _members(_encode(replace(state, incidents={}, jobs={}, outages={})))
-        del others["incidents"], others["jobs"], others["standstills"]
-        rows.update(self._of_object("", others))
+        recovery = replace(recovery, requests={}, actions={})
+        others = replace(state, incidents={}, jobs={}, outages={}, recovery=recovery)
+        rows.update(self._of_object("", _members(_encode(others))))
         return whole, rows
 
     def _incidents(self, decided: Iterable[str]) -> list[str]:
-        """Return those that may have changed. The failures that a sweep counts take turns."""
+        """Return those that may have changed. Those of jobs that nobody has used take turns."""
         incidents, known = self._state.incidents, self._known["/incidents"]
+        used = self._watched["/jobs"].used
         own = (
             name
             for name, found in incidents.items()
-            if not found.details.counted_in or name not in known
+            if name not in known
+            or (not found.details.counted_in and found.subject.job in used)
+            or not is_about_job(found)
         )
-        return [*own, *decided, *self._counted.take(known), *(known.keys() - incidents.keys())]
+        return [*own, *decided, *self._turns.take(known), *(known.keys() - incidents.keys())]
 
     def _of_records(
         self, path: str, table: Mapping[str, object], keys: Iterable[str]
@@ -118,8 +126,11 @@ class StateChanges:
             yield from self._row(path, key, Raw(_encode(table[key])) if key in table else None)
 
     def _of_object(self, path: str, members: dict[str, Raw]) -> Iterator[tuple[str, str]]:
-        for name in members.keys() & _SPLIT if path in ("", "/recovery") else ():
-            yield from self._of_object(f"{path}/{name}", _members(members.pop(name)))
+        for name in list(members) if path in ("", "/recovery") else ():
+            if f"{path}/{name}" in ("/incidents", *self._watched):
+                del members[name]
+            elif name in _SPLIT:
+                yield from self._of_object(f"{path}/{name}", _members(members.pop(name)))
         known = self._known[path]
         changed = [key for key, now in members.items() if key not in known or known[key][1] != now]
         for key in (*changed, *(known.keys() - members.keys())):

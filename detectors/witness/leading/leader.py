@@ -50,6 +50,7 @@ from detectors.witness.leading.snapshot_waits import (
     apply_changes,
     job_of_row,
 )
+from detectors.witness.leading.sweep_notices import SweepNotices
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.operator_input import CouncilCommand, InForce, read_commands
 from detectors.witness.status.alert_states import without_overdue_restarts
@@ -61,6 +62,7 @@ from outrider.incidents import (
     ActionResult,
     Decision,
     IncidentChange,
+    Progress,
     ResultDetail,
     State,
     Vote,
@@ -330,6 +332,7 @@ class Leader:
         #: Whether orders wait for the deliverer, and whether the last commit held a page for that.
         self.awaits_deliverer = False
         self._holds_page = False
+        self._sweep_notices = SweepNotices()
         self._recovery_times = RecoveryMilestones()
         self._restart_reports = RestartReports()
         self._filter = EventFilter()
@@ -499,6 +502,7 @@ class Leader:
         council = self._make_council(decode_state(state.council) if state.council else None, fence)
         self._council_fleet = self.fleet
         self._changes = StateChanges(council.state)
+        self._sweep_notices = SweepNotices()
         self._stored = b""
         self._records = read_records(
             await self._ledger.incidents(RECORDS_MAX + len(council.state.incidents))
@@ -612,9 +616,10 @@ class Leader:
         """Return those of the state, with the commands in force, whose end it must learn of."""
         in_force = self._in_force.values()
         council.state.commands = [(control.kind, control.key, control.body) for control in in_force]
-        return self._changes.take(
-            change.incident for change in decisions if isinstance(change, IncidentChange)
+        changes = (
+            found for found in decisions if isinstance(found, IncidentChange | Action | Progress)
         )
+        return self._changes.take(change.incident for change in changes)
 
     async def _count_votes(self, council: CouncilLike, this_round: LeaderRound, now: float) -> None:
         """Give waiting votes to the council for one turn; few of them while a job waits."""
@@ -723,8 +728,13 @@ class Leader:
         derived = council.state.conditions
         conditions = without_overdue_restarts(derived) if self.awaits_deliverer else derived
         self._holds_page = conditions != derived
+        if this_round.commands:
+            self._sweep_notices = SweepNotices()  # they may have changed what is muted
         writes.notify(
-            conditions, partial(council.muted_by, now=now), partial(council.sweep_of, now=now)
+            conditions,
+            partial(council.muted_by, now=now),
+            partial(council.sweep_of, now=now),
+            self._sweep_notices,
         )
         commit = Commit(
             term=self.term,

@@ -31,7 +31,7 @@ from detectors.ledger.protocol import (
 )
 from detectors.ledger.views import IncidentView, read_view
 from detectors.witness import webhook_bodies
-from detectors.witness.leading.sweep_notices import SweepOf, counted_records
+from detectors.witness.leading.sweep_notices import SweepNotices, SweepOf
 from detectors.witness.operator_input import MOVED, MOVED_SECONDS, RELEASED, RELEASED_SECONDS
 from detectors.witness.status.alert_states import (
     has_open_alert,
@@ -216,6 +216,7 @@ class LedgerWrites:
         conditions: Mapping[str, JobCondition],
         muted_by: Callable[[str], Mute | None],
         sweep_of: SweepOf,
+        sweeps: SweepNotices,
     ) -> None:
         """Notify operators of what they do not know yet, and bring all alerts up to date.
 
@@ -223,16 +224,20 @@ class LedgerWrites:
             conditions: the job controller's, by key.
             muted_by: returns what keeps an incident from operators.
         """
+        resting = sweeps.resting(self.records, conditions)
         live = {
             name: muted_by(name)
             for name, record in self.records.items()
+            if name not in resting
             if record.state in CONFIRMED
             or record.out_of_service
             or has_open_alert(record)
             or record is not self._before.get(name)
         }
-        for counted in list(counted_records(self.records, live, conditions, sweep_of, self.now)):
+        for counted in list(sweeps.recounted(self.records, live, conditions, sweep_of, self.now)):
             self._amend(counted, "counted", {})
+            if counted.incident in resting:
+                live[counted.incident] = muted_by(counted.incident)
         for name, mute in live.items():
             self._notify_of(self.records[name], mute)
         self._outage_pages_due.clear()

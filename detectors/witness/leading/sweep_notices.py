@@ -5,7 +5,7 @@ counted by the council (`detectors.core.leader.jobs.sweeps`).
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from math import inf
 
 from msgspec.structs import replace
@@ -13,54 +13,99 @@ from msgspec.structs import replace
 from detectors.core.leader.jobs.sweeps import SWEEP_SECONDS, count_text
 from detectors.core.leader.orders.pages import Mute
 from detectors.ledger.incident_record import IncidentRecord
-from detectors.witness.status.alert_states import NOTIFY, escalations, has_open_alert
+from detectors.witness.status.alert_states import NOTIFY, escalations, has_open_alert, job_keys
 from outrider.incidents import CONFIRMED, JobCondition, SweepFailures
 
 #: Returns the name and the owner of the sweep whose program has failed in an incident, if any.
 type SweepOf = Callable[[str], tuple[str, str] | None]
+#: A sweep's name and owner, and what its incidents must have in common to share a notice.
+type _Group = tuple[str, str, object]
 
 
-def counted_records(
+class SweepNotices:
+    """Groups the incidents of sweeps, and remembers the groups of those that another counts."""
+
+    def __init__(self) -> None:
+        #: Incident -> its group, and the record and its job's condition that this follows from.
+        self._known: dict[str, tuple[_Group, IncidentRecord, str, JobCondition | None]] = {}
+
+    def resting(
+        self, records: Mapping[str, IncidentRecord], conditions: Mapping[str, JobCondition]
+    ) -> Container[str]:
+        """Return the counted incidents of which nothing has changed. Call it before `recounted`."""
+        for name, (_, record, job, condition) in list(self._known.items()):
+            is_same = (found := conditions.get(job)) is condition or found == condition
+            if not is_same or records.get(name) is not record:
+                del self._known[name]
+        return self._known
+
+    def recounted(
+        self,
+        records: Mapping[str, IncidentRecord],
+        live: Mapping[str, Mute | None],
+        conditions: Mapping[str, JobCondition],
+        sweep_of: SweepOf,
+        now: float,
+    ) -> Iterator[IncidentRecord]:
+        """Yield the records whose count has changed, or whether another one counts them.
+
+        Jobs that are down for the same reason share a notice. When its incident ends and others
+        remain down, one of those gets the next.
+        """
+        resting: defaultdict[_Group, list[IncidentRecord]] = defaultdict(list)
+        groups: defaultdict[_Group, list[IncidentRecord]] = defaultdict(list)
+        for record in map(records.__getitem__, live):
+            details, mute = record.details, live[record.incident]
+            if record.state not in CONFIRMED or details.left_to_owner or details.outage:
+                continue
+            is_plain = record.response in NOTIFY and not (record.waits or record.out_of_service)
+            if not (is_plain and (sweep := sweep_of(record.incident))):
+                if details.counted_in:
+                    yield replace(record, details=replace(details, counted_in=None))
+                continue
+            group = (*sweep, (record.fault, mute, frozenset(escalations(record, conditions))))
+            jobs = job_keys(record)
+            # A hold can end by time alone.
+            is_quiet = mute in (None, Mute.OBSERVED) and not has_open_alert(record)
+            if details.counted_in and is_quiet and len(jobs) == 1:
+                job = jobs.pop()
+                self._known[record.incident] = (group, record, job, conditions.get(job))
+            else:
+                groups[group].append(record)
+        for group, record, _, _ in self._known.values():
+            resting[group].append(record)
+        for group in groups | resting:
+            yield from _counted(group, groups[group], resting[group], records, conditions, now)
+
+
+def _counted(
+    group: _Group,
+    others: list[IncidentRecord],
+    resting: list[IncidentRecord],
     records: Mapping[str, IncidentRecord],
-    live: Mapping[str, Mute | None],
     conditions: Mapping[str, JobCondition],
-    sweep_of: SweepOf,
     now: float,
 ) -> Iterator[IncidentRecord]:
-    """Yield the records whose count has changed, or whether another one counts them.
-
-    Jobs that are down for the same reason share a notice. When its incident ends and others remain
-    down, one of those gets the next.
-    """
-    groups: defaultdict[tuple[str, str, object], list[IncidentRecord]] = defaultdict(list)
-    for record in map(records.__getitem__, live):
-        details = record.details
-        if record.state not in CONFIRMED or details.left_to_owner or details.outage:
-            continue
-        is_plain = record.response in NOTIFY and not (record.waits or record.out_of_service)
-        if is_plain and (sweep := sweep_of(record.incident)):
-            reasons = frozenset(escalations(record, conditions))
-            groups[*sweep, (record.fault, live[record.incident], reasons)].append(record)
-        elif details.counted_in:
-            yield replace(record, details=replace(details, counted_in=None))
-    for (name, owner, _), group in groups.items():
-        # The newest is likely to end last.
-        first = next(filter(has_open_alert, group), group[-1])
-        is_urgent = any(escalations(first, conditions))
-        if not (is_urgent or has_open_alert(first)):
-            first = _just_notified(records, first, (name, owner), now) or first
-        for record in group:
-            if record is not first and not has_open_alert(record) and not record.details.counted_in:
-                yield replace(record, details=replace(record.details, counted_in=first.incident))
-        before = first.details.sweep
-        has_doubled = before is None or before.failed.bit_length() != len(group).bit_length()
-        if first.state in CONFIRMED and (has_doubled or first.details.counted_in):
-            count = SweepFailures(name=name, owner=owner, failed=len(group), last_t=now)
-            yield replace(
-                first,
-                explanation=first.explanation.removesuffix(count_text(before)) + count_text(count),
-                details=replace(first.details, sweep=count, counted_in=None),
-            )
+    """Choose the incident that has a group's notice. `resting`: those that are counted already."""
+    name, owner, _ = group
+    failed = len(others) + len(resting)
+    # The newest is likely to end last.
+    first = next(filter(has_open_alert, others), (others or resting)[-1])
+    is_urgent = any(escalations(first, conditions))
+    if not (is_urgent or has_open_alert(first)):
+        first = _just_notified(records, first, (name, owner), now) or first
+    for record in others:
+        if record is not first and not has_open_alert(record) and not record.details.counted_in:
+            yield replace(record, details=replace(record.details, counted_in=first.incident))
+    before = first.details.sweep
+    has_doubled = before is None or before.failed.bit_length() != failed.bit_length()
+    if first.state in CONFIRMED and (has_doubled or first.details.counted_in):
+        count = SweepFailures(name=name, owner=owner, failed=failed, last_t=now)
+        yield replace(
+            first,
+            explanation=first.explanation.removesuffix(count_text(before)) + count_text(count),
+            details=replace(first.details, sweep=count, counted_in=None),
+        )
 
 
 def _just_notified(

@@ -40,7 +40,7 @@ def next_alerts(
         conditions: the job controller's, by key.
         is_ongoing: it is open, or the incident that it is a consequence of.
     """
-    jobs = [conditions.get(key) for key in _job_keys(record)]
+    jobs = [conditions.get(key) for key in job_keys(record)]
     has_job_down = any(map(_is_not_back, jobs))
 
     def lasts(alert: IncidentAlert) -> bool:
@@ -140,7 +140,8 @@ def escalations(
             yield "info", PROGRAM_FAILED  # its owner expects it to be restarted
 
 
-def _job_keys(record: IncidentRecord) -> set[str]:
+def job_keys(record: IncidentRecord) -> set[str]:
+    """Return the jobs on whose conditions an incident's alerts depend."""
     down = {job_key(outage.job, outage.launch) for outage in record.standstills.values()}
     return down.union(record.details.job_keys or record.details.jobs or ())
 

@@ -287,6 +287,11 @@ class IncidentStore:
         incident.keys.append(key)
         self.by_key[key] = incident.id
 
+    def move_to(self, incident: Incident, other: Incident) -> None:
+        """Give an incident the subject and the nodes of another."""
+        incident.subject, incident.nodes = other.subject, list(other.nodes)
+        self._index.update(incident)
+
     def add_job(self, incident: Incident, job: str, attempt: int) -> None:
         """Note that an open incident concerns this attempt of a job."""
         incident.jobs[job] = attempt
@@ -581,14 +586,10 @@ class IncidentStore:
             self._ordered.guard.blind = any(
                 _is_blinding(incident) for incident in self.open.values()
             )
-        if reason:
+        if reason and not incident.details.counted_in:
             because = f": {reason}" if reason not in incident.explanation else ""
             incident.explanation = f"{incident.explanation}; {state.value}{because}"
-        change = incident.change(now, state.value)
-        if incident.details.counted_in:  # nobody reads these, and thousands are stored
-            incident.evidence = []
-            incident.explanation = ""
-        return [change]
+        return [incident.change(now, state.value)]
 
     def drop_oldest(self, closed_max: int) -> None:
         """Keep only the ids of older closed incidents, unless a node or a vote still needs them.
@@ -622,12 +623,11 @@ class IncidentStore:
         del known.past[:-PAST_MAX]
         needed.update(self.incidents, (repair.incident for repair in known.repairs.values()))
         ordered = self._ordered
-        ordered.actions = {
-            name: action for name, action in ordered.actions.items() if action.incident in needed
-        }
-        ordered.requests = {
-            name: orders for name, orders in ordered.requests.items() if name in needed
-        }
+        for name, action in list(ordered.actions.items()):
+            if action.incident not in needed:
+                del ordered.actions[name]
+        for name in ordered.requests.keys() - needed:
+            del ordered.requests[name]
 
     # --- incidents without votes ---
 

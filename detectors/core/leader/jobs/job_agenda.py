@@ -24,6 +24,11 @@ class Rotation:
         self._count = count
         self._left: list[str] = []
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the next keys begin a new round."""
+        return not self._left
+
     def take(self, keys: Iterable[str]) -> list[str]:
         """Return the next keys. Some may have left the table since the round began."""
         self._left = self._left or list(keys)
@@ -65,6 +70,7 @@ class JobAgenda:
         jobs = self._cluster.jobs
         is_small = len(jobs) <= ALL_JOBS_MAX
         due = set(jobs if is_small else self._all.take(jobs))
+        due = {key for key in due if not any(key in queue for queue in self._troubled.values())}
         for queue in (*self._changed.values(), *self._troubled.values()):
             for key in list(islice(queue, None if is_small else QUEUED_AT_ONCE)):
                 del queue[key]

@@ -67,13 +67,24 @@ class Sweeps:
         self, counted: Incident, schedulers: SchedulerViews, now: float
     ) -> list[Decision]:
         """Take a job that was cancelled out of its sweep's count. Any other has surely failed."""
-        first = self._store.open.get(counted.details.counted_in or "")
+        if not counted.details.counted_in:
+            return []
+        evidence, explanation = counted.evidence, counted.explanation
+        counted.evidence, counted.explanation = [], ""  # thousands are stored
+        first = self._store.open.get(counted.details.counted_in)
         if first is None or (sweep := first.details.sweep) is None:
             return []
         state = self._store.cluster.jobs.get(counted.subject.job or "")
         if state is None or not schedulers.has_stopped(state):
             first.details.sweep = replace(sweep, is_certain=True)
-            return []
+            own = filter(None, map(self._store.cluster.jobs.get, first.jobs))
+            is_held = self._store.known.orders_of(first.id).is_page_due
+            if sweep.is_certain or not (is_held and all(map(schedulers.is_awaited, own))):
+                return []
+            # Its own task was cancelled, or may have been, so the notice names this one.
+            self._store.move_to(first, counted)
+            first.evidence, first.explanation = evidence, explanation + count_text(sweep)
+            return [first.change(now, "confirmed")]
         decisions = _recounted(first, sweep, sweep.failed - 1, now)
         if first.details.is_sweep or first.jobs:
             return decisions
