@@ -28,9 +28,10 @@ test: env-dev
 test-core: env-dev
 	$(PYTEST_WORKERS) --suite quick tests/core tests/replay tests/inspect
 
-# What `make test` leaves out, with this commit's sample of each matrix.
+# What `make test` leaves out, with this commit's sample of each matrix. PART=2/3 runs its second third.
+PART ?= 1/1
 test-slow: env-dev
-	$(PYTEST_WORKERS) --suite slow
+	$(PYTEST_WORKERS) --suite slow --part $(PART)
 
 test-all: env-dev
 	$(PYTEST_WORKERS)

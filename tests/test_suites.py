@@ -75,6 +75,14 @@ def test_a_sample_may_have_each_value_of_one_parameter_only(run):
     assert sorted(name[-2] for name in sample) == ["2", "3"]
 
 
+def test_the_parts_of_a_suite_have_each_of_its_tests_once(run):
+    whole, *parts = (
+        names(run(MATRIX, "--suite=slow", f"--part={part}").listoutcomes()[0])
+        for part in ("1/1", "1/2", "2/2")
+    )
+    assert all(parts) and sorted(itertools.chain(*parts)) == sorted(whole)
+
+
 def test_cases_that_are_chosen_by_their_ids_all_run(run):
     cases = {"test_matrix[b-2]", "test_seeds[1]", "test_seeds[2]", "test_seeds[3]"}
     done = run(MATRIX, "--suite=slow", *(f"test_sample.py::{case}" for case in cases))

@@ -30,6 +30,12 @@ def pytest_addoption(parser):
         help="quick: the tests of `make test`; slow: the others, with a sample of each matrix",
     )
     parser.addoption(
+        "--part",
+        metavar="K/N",
+        default="1/1",
+        help="of the suite's test functions, run each Nth, beginning with number K (modulo N)",
+    )
+    parser.addoption(
         "--strict-skips", action="store_true", help="fail a test that skips unexpectedly"
     )
 
@@ -47,8 +53,13 @@ def pytest_collection_modifyitems(config, items):
                 _check_quick_cases(cases)
                 _skip_outside_sample(cases, seed)
         is_slow = suite == "slow"
-        config.hook.pytest_deselected(items=[item for item in items if _is_slow(item) != is_slow])
-        items[:] = [item for item in items if _is_slow(item) == is_slow]
+        of_suite = [
+            [case for case in cases if _is_slow(case) == is_slow] for cases in functions.values()
+        ]
+        first, parts = map(int, config.getoption("part").split("/"))
+        kept = set().union(*list(filter(None, of_suite))[(first - 1) % parts :: parts])
+        config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+        items[:] = [item for item in items if item in kept]
     # With `--dist loadgroup`, a file stays with one worker, and so do all sites. Sites take
     # longest, so they begin first.
     items.sort(key=lambda item: not item.get_closest_marker("site"))
