@@ -11,8 +11,8 @@ import pytest
 
 from dashboards.console.feed import ConsoleStatus, Update
 from detectors.core.cluster.sweep_names import SWEEP_JOBS_MIN, sweep_job, sweep_names
-from detectors.core.leader import state_changes
-from detectors.core.leader.jobs import job_controller
+from detectors.core.leader import reconciler, state_changes
+from detectors.core.leader.jobs import job_agenda, job_controller
 from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE
 from detectors.core.leader.jobs.successors import SIBLINGS_MAX, Successors
 from detectors.core.leader.jobs.sweeps import SWEEP_SECONDS
@@ -332,6 +332,23 @@ async def test_tasks_that_wait_for_their_restarts_cost_a_turn_little(site, monke
     assert 0 < muted_by.call_count < 10
     stored = decode_state((await site.witness.ledger.leader_state()).council)
     assert stored == decode_state(encode_state(council.state))
+
+
+async def test_a_repeated_restart_in_a_crowd_sends_no_further_page(site, monkeypatch):
+    for module in (job_agenda, reconciler):
+        monkeypatch.setattr(module, "ALL_JOBS_MAX", 10)
+        monkeypatch.setattr(module, "QUEUED_AT_ONCE", 5)
+    await site.witness.leader._take_over()
+    await site.train(range(30))
+    site.end(range(30), 1)
+    await site.wait(10)
+    await site.wait(1, 160.0)
+    await site.wait(15, 2.0)
+    assert await site.conditions() == {"no_effect": 30}
+    before = len(site.notices())
+    await site.wait(30, 2.0)
+    assert sum(row.action == "restart" for row in site.webhooks) == 2 * 30
+    assert len(site.notices()) == before
 
 
 async def test_tasks_that_fail_and_come_back_one_by_one_have_one_notice(site):

@@ -72,13 +72,27 @@ class Reconciler:
         due = dict.fromkeys(self._jobs.restart_causes[: INCIDENTS_AT_ONCE // 2])
         while self._queue and len(due) < INCIDENTS_AT_ONCE:
             due[self._queue.popleft()] = None
-        if self._turns.has_ended:
-            self._waiting = dict.fromkeys(filter(self._only_waits, store.open))
-        due |= dict.fromkeys(self._turns.take(self._waiting))
+        due |= dict.fromkeys(found.id for found in self._next_waiting())
         decisions += self.settle(now, filter(None, map(store.incidents.get, due)))
         for repair in self._nodes.wanted_repairs(now):
             decisions += self._submit([repair], now)
         return decisions + self._jobs.publish(now) + self.settle(now)
+
+    def _next_waiting(self) -> list[Incident]:
+        """Return the waiting incidents of this pass.
+
+        One that calls for a restart has its turn with its job. If the order came a pass later, the
+        job would show as restarting until its next turn, and then be paged for again.
+        """
+        store = self._store
+        if self._turns.has_ended:
+            self._waiting = dict.fromkeys(filter(self._only_waits, store.open))
+        in_turn = filter(None, map(store.open.get, self._turns.take(self._waiting)))
+        on_jobs = (found for job in self._jobs.due for found in store.open_on_job(job))
+        return [
+            *filterfalse(calls_for_restart, in_turn),
+            *(found for found in on_jobs if found.id in self._waiting and calls_for_restart(found)),
+        ]
 
     def _only_waits(self, name: str) -> bool:
         """Return whether an incident is one of a crowd, and needs nothing by itself.

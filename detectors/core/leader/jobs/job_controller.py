@@ -86,7 +86,8 @@ class JobController:
         self.restart_causes: list[str] = []
         self.agenda = JobAgenda(store.known, store.cluster)
         self.sweeps = Sweeps(store)
-        self._due: list[str] = []
+        #: The keys of the jobs that this pass looks at.
+        self.due: list[str] = []
         self._known = store.known
         self._nodes = nodes
         self._policy = store.policy
@@ -98,7 +99,7 @@ class JobController:
     def observe(self, now: float) -> list[Decision]:
         """Begin and end the outages of jobs."""
         self.suspects.advance(now)
-        self._due = self.agenda.next_pass()
+        self.due = self.agenda.next_pass()
         decisions: list[Decision] = []
         for state in self._in_trouble():
             record = self._known.job(state.key)
@@ -137,7 +138,7 @@ class JobController:
                 self.restart_causes.append(incident.id)
             self._set_condition(state, condition, facts)
             decisions += self.outages.show(state, condition, now)
-        self.agenda.keep(self._due)
+        self.agenda.keep(self.due)
         return decisions
 
     def has_expired(
@@ -208,7 +209,7 @@ class JobController:
         """Return the due jobs that do not simply train, but for those that were given up before."""
         return [
             state
-            for state in filter(None, map(self._store.cluster.jobs.get, self._due))
+            for state in filter(None, map(self._store.cluster.jobs.get, self.due))
             if not (self._is_steady(state) or (state.is_inactive and self._is_final(state)))
         ]
 
