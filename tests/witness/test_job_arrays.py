@@ -567,6 +567,27 @@ async def test_the_rows_are_the_whole_state_after_each_turn_and_under_the_next_l
     assert leader._changes.rows and len(leader._council.state.jobs) < 20
 
 
+@pytest.mark.usefixtures("in_rows")
+async def test_the_count_of_a_sweep_is_stored_after_its_first_job_has_left(site):
+    leader = site.witness.leader
+    leader._changes._turns._count = 0
+    await site.answer({})
+    site.start(range(20))
+    await site.wait(1)
+    site.end(range(20), -9)
+    await site.wait(3, 3.0)
+    await site.answer({0: "cancelled"})
+    await site.wait(3, 3.0)
+    council = leader._council
+    council._expiries._count = council._arrivals._turns._count = 0
+    council.jobs.agenda.next_pass = lambda: ["slurm-101@101"]  # as among thousands
+    await site.answer({0: "cancelled", 1: "cancelled"})
+    await site.wait(3, 3.0)
+    stored = decode_state((await site.witness.ledger.leader_state()).council)
+    (count,) = filter(None, (found.details.sweep for found in stored.incidents.values()))
+    assert count.failed == 19
+
+
 async def test_a_state_that_is_small_again_replaces_the_rows_of_the_leader_before(site):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(state_changes, "WHOLE_BYTES_MAX", 0)

@@ -115,6 +115,7 @@ class StateChanges:
             for name, found in incidents.items()
             if name not in known
             or (not found.details.counted_in and found.subject.job in used)
+            or found.details.is_sweep  # other jobs change its count
             or not is_about_job(found)
         )
         return [*own, *decided, *self._turns.take(known), *(known.keys() - incidents.keys())]
