@@ -22,6 +22,7 @@ from detectors.ledger.etcd import FOLD_ENTRIES
 from detectors.ledger.etcd_replica import Replica, commit_entry, pack, unpack
 from detectors.ledger.protocol import (
     SCHEDULER_VIEW,
+    CommandOrigin,
     Commit,
     ConflictError,
     Control,
@@ -37,6 +38,7 @@ from drills.harness.settings import node_settings
 from outrider.cli.operators.terminal_output import incident_text, print_status
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import JobOutage, Vote
+from outrider.incidents.maintenance import silence_key
 from outrider.model.site_health import HealthCheck
 from outrider.signals import JobOwner, Signal
 from testbed.stepped_witness import SteppedClock, SteppedWitness
@@ -349,6 +351,24 @@ async def test_a_repeated_restart_in_a_crowd_sends_no_further_page(site, monkeyp
     await site.wait(30, 2.0)
     assert sum(row.action == "restart" for row in site.webhooks) == 2 * 30
     assert len(site.notices()) == before
+
+
+async def test_a_sweep_has_the_same_notice_after_a_silence(site):
+    await site.train(range(16))
+    for tasks in (range(8), range(8, 16)):
+        site.end(tasks, 1)
+        await site.wait(4, 3.0)
+    (alert,) = await site.firing()
+    for node in ("n0", "n1"):
+        key, body = silence_key(node, alert.fault), encode_body(CommandOrigin(who="ada"))
+        await site.witness.ledger.put_control(
+            Control(kind="maintenance", key=key, body=body, seconds_left=10.0)
+        )
+    await site.wait(2, 3.0)
+    assert await site.firing() == []
+    await site.wait(4, 3.0)
+    assert [found.incident for found in await site.firing()] == [alert.incident]
+    assert len(site.notices()) == 1
 
 
 async def test_tasks_that_fail_and_come_back_one_by_one_have_one_notice(site):

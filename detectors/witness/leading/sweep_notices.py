@@ -90,12 +90,12 @@ def _counted(
     name, owner, _ = group
     failed = len(others) + len(resting)
     # The newest is likely to end last.
-    first = next(filter(has_open_alert, others), (others or resting)[-1])
+    first = next(filter(_has_notice, others), (others or resting)[-1])
     is_urgent = any(escalations(first, conditions))
-    if not (is_urgent or has_open_alert(first)):
+    if not (is_urgent or _has_notice(first)):
         first = _just_notified(records, first, (name, owner), now) or first
     for record in others:
-        if record is not first and not has_open_alert(record) and not record.details.counted_in:
+        if record is not first and not _has_notice(record) and not record.details.counted_in:
             yield replace(record, details=replace(record.details, counted_in=first.incident))
     before = first.details.sweep
     has_doubled = before is None or before.failed.bit_length() != failed.bit_length()
@@ -106,6 +106,11 @@ def _counted(
             explanation=first.explanation.removesuffix(count_text(before)) + count_text(count),
             details=replace(first.details, sweep=count, counted_in=None),
         )
+
+
+def _has_notice(record: IncidentRecord) -> bool:
+    """Return whether an open incident has an alert that fires, or will again after a silence."""
+    return any(not (alert.is_over and alert.standing) for alert in record.alerts or ())
 
 
 def _just_notified(
