@@ -63,7 +63,8 @@ class SweepNotices:
                 if details.counted_in:
                     yield replace(record, details=replace(details, counted_in=None))
                 continue
-            group = (*sweep, (record.fault, mute, frozenset(escalations(record, conditions))))
+            reasons = frozenset(escalations(record, conditions))
+            group: _Group = (*sweep, (record.fault, mute, reasons))
             jobs = job_keys(record)
             # A hold can end by time alone.
             is_quiet = mute in (None, Mute.OBSERVED) and not has_open_alert(record)
