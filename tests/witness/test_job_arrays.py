@@ -11,8 +11,8 @@ import pytest
 
 from dashboards.console.feed import ConsoleStatus, Update
 from detectors.core.cluster.sweep_names import SWEEP_JOBS_MIN, sweep_job, sweep_names
-from detectors.core.leader import state_changes
-from detectors.core.leader.jobs import job_controller
+from detectors.core.leader import reconciler, state_changes
+from detectors.core.leader.jobs import job_agenda, job_controller
 from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE
 from detectors.core.leader.jobs.successors import SIBLINGS_MAX, Successors
 from detectors.core.leader.jobs.sweeps import SWEEP_SECONDS
@@ -22,6 +22,7 @@ from detectors.ledger.etcd import FOLD_ENTRIES
 from detectors.ledger.etcd_replica import Replica, commit_entry, pack, unpack
 from detectors.ledger.protocol import (
     SCHEDULER_VIEW,
+    CommandOrigin,
     Commit,
     ConflictError,
     Control,
@@ -37,6 +38,7 @@ from drills.harness.settings import node_settings
 from outrider.cli.operators.terminal_output import incident_text, print_status
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import JobOutage, Vote
+from outrider.incidents.maintenance import silence_key
 from outrider.model.site_health import HealthCheck
 from outrider.signals import JobOwner, Signal
 from testbed.stepped_witness import SteppedClock, SteppedWitness
@@ -334,6 +336,41 @@ async def test_tasks_that_wait_for_their_restarts_cost_a_turn_little(site, monke
     assert stored == decode_state(encode_state(council.state))
 
 
+async def test_a_repeated_restart_in_a_crowd_sends_no_further_page(site, monkeypatch):
+    for module in (job_agenda, reconciler):
+        monkeypatch.setattr(module, "ALL_JOBS_MAX", 10)
+        monkeypatch.setattr(module, "QUEUED_AT_ONCE", 5)
+    await site.witness.leader._take_over()
+    await site.train(range(30))
+    site.end(range(30), 1)
+    await site.wait(10)
+    await site.wait(1, 160.0)
+    await site.wait(15, 2.0)
+    assert await site.conditions() == {"no_effect": 30}
+    before = len(site.notices())
+    await site.wait(30, 2.0)
+    assert sum(row.action == "restart" for row in site.webhooks) == 2 * 30
+    assert len(site.notices()) == before
+
+
+async def test_a_sweep_has_the_same_notice_after_a_silence(site):
+    await site.train(range(16))
+    for tasks in (range(8), range(8, 16)):
+        site.end(tasks, 1)
+        await site.wait(4, 3.0)
+    (alert,) = await site.firing()
+    for node in ("n0", "n1"):
+        key, body = silence_key(node, alert.fault), encode_body(CommandOrigin(who="ada"))
+        await site.witness.ledger.put_control(
+            Control(kind="maintenance", key=key, body=body, seconds_left=10.0)
+        )
+    await site.wait(2, 3.0)
+    assert await site.firing() == []
+    await site.wait(4, 3.0)
+    assert [found.incident for found in await site.firing()] == [alert.incident]
+    assert len(site.notices()) == 1
+
+
 async def test_tasks_that_fail_and_come_back_one_by_one_have_one_notice(site):
     site.name = "scan-{}"
     await site.train(range(12))
@@ -548,6 +585,27 @@ async def test_the_rows_are_the_whole_state_after_each_turn_and_under_the_next_l
     await wait(20)
     await wait(12, 400.0)
     assert leader._changes.rows and len(leader._council.state.jobs) < 20
+
+
+@pytest.mark.usefixtures("in_rows")
+async def test_the_count_of_a_sweep_is_stored_after_its_first_job_has_left(site):
+    leader = site.witness.leader
+    leader._changes._turns._count = 0
+    await site.answer({})
+    site.start(range(20))
+    await site.wait(1)
+    site.end(range(20), -9)
+    await site.wait(3, 3.0)
+    await site.answer({0: "cancelled"})
+    await site.wait(3, 3.0)
+    council = leader._council
+    council._expiries._count = council._arrivals._turns._count = 0
+    council.jobs.agenda.next_pass = lambda: ["slurm-101@101"]  # as among thousands
+    await site.answer({0: "cancelled", 1: "cancelled"})
+    await site.wait(3, 3.0)
+    stored = decode_state((await site.witness.ledger.leader_state()).council)
+    (count,) = filter(None, (found.details.sweep for found in stored.incidents.values()))
+    assert count.failed == 19
 
 
 async def test_a_state_that_is_small_again_replaces_the_rows_of_the_leader_before(site):
