@@ -13,7 +13,7 @@ from dashboards.console.feed import ConsoleStatus, Update
 from detectors.core.cluster.sweep_names import SWEEP_JOBS_MIN, sweep_job, sweep_names
 from detectors.core.leader import reconciler, state_changes
 from detectors.core.leader.jobs import job_agenda, job_controller
-from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE
+from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE, JobAgenda
 from detectors.core.leader.jobs.successors import SIBLINGS_MAX, Successors
 from detectors.core.leader.jobs.sweeps import SWEEP_SECONDS
 from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob, SchedulerView
@@ -22,6 +22,7 @@ from detectors.ledger.etcd import FOLD_ENTRIES
 from detectors.ledger.etcd_replica import Replica, commit_entry, pack, unpack
 from detectors.ledger.protocol import (
     SCHEDULER_VIEW,
+    CommandOrigin,
     CommandOrigin,
     Commit,
     ConflictError,
@@ -34,6 +35,7 @@ from detectors.ledger.sweeps import fold_incidents
 from detectors.ledger.views import JobStatus, StatusView, read_view
 from detectors.witness.engine_runner import JOBS_AT_ONCE, SET_ASIDE_SECONDS
 from detectors.witness.leading.leader import BOOKKEEPING_SECONDS
+from detectors.witness.operator_input import put_command
 from drills.harness.settings import node_settings
 from outrider.cli.operators.terminal_output import incident_text, print_status
 from outrider.config.ledger import LedgerSection
@@ -128,9 +130,10 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path):
+async def site(tmp_path, request):
+    mode = getattr(request, "param", "act")
     fleet = "".join(node_settings(f"n{node}", gpus=8) for node in range(TASKS // 8 + 1))
-    witness = SteppedWitness(tmp_path, f'[site]\nmode = "act"\n{fleet}', SteppedClock(), 1000)
+    witness = SteppedWitness(tmp_path, f'[site]\nmode = "{mode}"\n{fleet}', SteppedClock(), 1000)
     async with witness.leading():
         yield Site(witness)
 
@@ -369,6 +372,44 @@ async def test_a_sweep_has_the_same_notice_after_a_silence(site):
     await site.wait(4, 3.0)
     assert [found.incident for found in await site.firing()] == [alert.incident]
     assert len(site.notices()) == 1
+
+
+@pytest.mark.parametrize("site", ["advise"], indirect=True)
+async def test_a_sweep_asks_for_one_approval_which_restarts_no_other_job(site):
+    await site.train(range(20))
+    site.scheduler_name = "other"
+    await site.train([30])
+    site.end([*range(20), 30], 1)
+    await site.wait(5, 3.0)
+    (notice,) = (row for row in site.notices() if "20 jobs of scan" in row.body)
+    assert len(site.notices()) == 2
+
+    async def approve(incident):
+        await put_command(site.witness.ledger, "approve", incident, CommandOrigin(who="op"))
+        await site.wait(3)
+        return sum(row.action == "restart" for row in site.webhooks)
+
+    views = (found.view() for found in await site.witness.ledger.incidents())
+    assert await approve(next(view.incident for view in views if not view.alerts)) == 1
+    assert await approve(notice.incident) == 20
+
+
+async def test_tasks_that_become_overdue_one_by_one_have_one_critical_alert(site):
+    await site.train(range(12))
+    for task in range(12):
+        site.end([task], 1)
+        await site.wait(1, 2.0)
+    await site.wait(100, 3.0)
+    assert [alert.severity for alert in await site.firing()].count("critical") == 1
+    assert len(site.notices()) == 2
+
+
+def test_a_job_on_several_nodes_does_not_wait_behind_the_tasks_of_a_sweep():
+    jobs = {f"task-{n}": Mock(node_ranks={"n0": [0]}) for n in range(TASKS)}
+    jobs["large"] = Mock(node_ranks={"n1": [0], "n2": [1]})
+    agenda = JobAgenda(Mock(jobs={}), Mock(jobs=jobs))
+    agenda.note(jobs)
+    assert "large" in agenda.next_pass()
 
 
 async def test_tasks_that_fail_and_come_back_one_by_one_have_one_notice(site):

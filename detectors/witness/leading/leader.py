@@ -50,7 +50,7 @@ from detectors.witness.leading.snapshot_waits import (
     apply_changes,
     job_of_row,
 )
-from detectors.witness.leading.sweep_notices import SweepNotices
+from detectors.witness.leading.sweep_notices import SweepNotices, approved_with
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.operator_input import CouncilCommand, InForce, read_commands
 from detectors.witness.status.alert_states import without_overdue_restarts
@@ -570,6 +570,14 @@ class Leader:
         if (views := self._new_scheduler_views(controls)) is not None:
             this_round.decisions += self._filter.observe(council, views, now)
         this_round.commands, self._in_force = read_commands(controls, self._in_force)
+        this_round.commands += [
+            CouncilCommand(replace(command.event, target=name))
+            for command in this_round.commands
+            if command.event.kind == "approve"
+            for name in approved_with(
+                command.event.target, self._records, partial(council.sweep_of, now=now)
+            )
+        ]
         for command in this_round.commands:
             this_round.decisions += self._filter.observe(council, command.event, now)
         for view in (vote for vote in votes if isinstance(vote, WitnessView)):

@@ -58,13 +58,15 @@ class SweepNotices:
             details, mute = record.details, live[record.incident]
             if record.state not in CONFIRMED or details.left_to_owner or details.outage:
                 continue
-            is_plain = record.response in NOTIFY and not (record.waits or record.out_of_service)
+            asked = {found.action for found in record.waits.actions} if record.waits else set()
+            is_of_node = record.out_of_service or asked - {"snapshot", "restart"}
+            is_plain = record.response in NOTIFY and not is_of_node
             if not (is_plain and (sweep := sweep_of(record.incident))):
                 if details.counted_in:
                     yield replace(record, details=replace(details, counted_in=None))
                 continue
             reasons = frozenset(escalations(record, conditions))
-            group: _Group = (*sweep, (record.fault, mute, reasons))
+            group: _Group = (*sweep, (record.fault, mute, reasons, bool(asked)))
             jobs = job_keys(record)
             # A hold can end by time alone.
             is_quiet = mute in (None, Mute.OBSERVED) and not has_open_alert(record)
@@ -91,16 +93,17 @@ def _counted(
     name, owner, _ = group
     failed = len(others) + len(resting)
     # The newest is likely to end last.
-    first = next(filter(_has_notice, others), (others or resting)[-1])
-    is_urgent = any(escalations(first, conditions))
-    if not (is_urgent or _has_notice(first)):
-        first = _just_notified(records, first, (name, owner), now) or first
+    own = max(filter(_has_notice, others), key=_is_escalated, default=(others or resting)[-1])
+    is_urgent = any(escalations(own, conditions))
+    needs_own = is_urgent or own.waits or _has_notice(own)
+    first = own if needs_own else _just_notified(records, own, (name, owner), now) or own
     for record in others:
-        if record is not first and not _has_notice(record) and not record.details.counted_in:
+        is_told = _is_escalated(record) if is_urgent else _has_notice(record)
+        if record is not first and not (is_told or record.details.counted_in):
             yield replace(record, details=replace(record.details, counted_in=first.incident))
     before = first.details.sweep
     has_doubled = before is None or before.failed.bit_length() != failed.bit_length()
-    if first.state in CONFIRMED and (has_doubled or first.details.counted_in):
+    if first is own and (has_doubled or first.details.counted_in):
         count = SweepFailures(name=name, owner=owner, failed=failed, last_t=now)
         yield replace(
             first,
@@ -114,14 +117,33 @@ def _has_notice(record: IncidentRecord) -> bool:
     return any(not (alert.is_over and alert.standing) for alert in record.alerts or ())
 
 
+def _is_escalated(record: IncidentRecord) -> bool:
+    return any(alert.standing and not alert.is_over for alert in record.alerts or ())
+
+
+def approved_with(
+    target: str, records: Mapping[str, IncidentRecord], sweep_of: SweepOf
+) -> list[str]:
+    """Return the incidents for which the notice of another has asked for an approval."""
+    first = records.get(target)
+    if first is None or first.details.counted_in or not (count := first.details.sweep):
+        return []
+    return [
+        name
+        for name, record in records.items()
+        if record.waits and record.details.counted_in and record.fault == first.fault
+        if sweep_of(name) == (count.name, count.owner)
+    ]
+
+
 def _just_notified(
     records: Mapping[str, IncidentRecord], new: IncidentRecord, sweep: tuple[str, str], now: float
 ) -> IncidentRecord | None:
-    """Return a closed incident of the same fault and sweep whose notice is recent."""
+    """Return an incident of the same fault and sweep whose notice is recent, or still open."""
     for record in records.values():
         count = record.details.sweep
         is_alike = count and (count.name, count.owner) == sweep and record.fault == new.fault
         is_recent = now < record.times.get("page", -inf) + SWEEP_SECONDS
-        if is_alike and is_recent and record.state not in CONFIRMED:
+        if is_alike and (has_open_alert(record) if record.state in CONFIRMED else is_recent):
             return record
     return None

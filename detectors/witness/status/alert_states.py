@@ -52,7 +52,7 @@ def next_alerts(
         return is_ongoing or is_ticket
 
     alerts = [replace(alert, is_over=not lasts(alert)) for alert in record.alerts or ()]
-    for severity, standing in escalations(record, conditions):
+    for severity, standing in () if record.details.counted_in else escalations(record, conditions):
         alike = (
             at for at, alert in enumerate(alerts) if alert.standing and alert.severity == severity
         )

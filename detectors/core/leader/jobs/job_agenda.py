@@ -38,40 +38,46 @@ class Rotation:
 
 
 class JobAgenda:
-    """The queues of jobs. Those that Outrider brings back never wait behind the others."""
+    """The queues of jobs. Those that Outrider brings back, and large ones, have their own."""
 
     def __init__(self, known: CouncilState, cluster: ClusterState) -> None:
         self._known = known
         self._cluster = cluster
-        #: Whether they are brought back -> the keys of jobs, oldest first.
-        self._changed: dict[bool, dict[str, None]] = {True: {}, False: {}}
-        self._troubled: dict[bool, dict[str, None]] = {True: {}, False: {}}
+        #: The keys of jobs, oldest first, by `_queue_of`.
+        self._changed: tuple[dict[str, None], ...] = ({}, {}, {})
+        self._troubled: tuple[dict[str, None], ...] = ({}, {}, {})
         self._all = Rotation(QUEUED_AT_ONCE)
         self.keep(known.jobs)
 
     @property
     def has_changes(self) -> bool:
         """Whether changes have had no room in the last pass, or have come since."""
-        return len(self._cluster.jobs) > ALL_JOBS_MAX and any(self._changed.values())
+        return len(self._cluster.jobs) > ALL_JOBS_MAX and any(self._changed)
 
     def note(self, keys: Iterable[str]) -> None:
         """Note that facts about jobs have changed."""
         for key in keys:
-            self._changed[self._known.is_brought_back(key)][key] = None
+            self._changed[self._queue_of(key)][key] = None
 
     def keep(self, keys: Iterable[str]) -> None:
         """Queue those jobs again whose state can change by time alone."""
         for key in keys:
             if self._known.trouble_of(key) and not self._known.jobs[key].is_inactive:
-                self._troubled[self._known.is_brought_back(key)][key] = None
+                self._troubled[self._queue_of(key)][key] = None
+
+    def _queue_of(self, key: str) -> int:
+        if not self._known.is_brought_back(key):
+            return 0
+        state = self._cluster.jobs.get(key)
+        return 1 if state is not None and len(state.node_ranks) == 1 else 2
 
     def next_pass(self) -> list[str]:
         """Take the keys for one pass, in their order."""
         jobs = self._cluster.jobs
         is_small = len(jobs) <= ALL_JOBS_MAX
         due = set(jobs if is_small else self._all.take(jobs))
-        due = {key for key in due if not any(key in queue for queue in self._troubled.values())}
-        for queue in (*self._changed.values(), *self._troubled.values()):
+        due = {key for key in due if not any(key in queue for queue in self._troubled)}
+        for queue in (*self._changed, *self._troubled):
             for key in list(islice(queue, None if is_small else QUEUED_AT_ONCE)):
                 del queue[key]
                 due.add(key)
