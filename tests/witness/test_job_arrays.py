@@ -23,7 +23,6 @@ from detectors.ledger.etcd_replica import Replica, commit_entry, pack, unpack
 from detectors.ledger.protocol import (
     SCHEDULER_VIEW,
     CommandOrigin,
-    CommandOrigin,
     Commit,
     ConflictError,
     Control,
