@@ -8,8 +8,8 @@ here only their state is read.
 Faults: `job.rank_exit`, `job.oom`, `node.hung`. Cost: the environment of each new process, and one
 line of /proc per rank every 2 s. Privileges: root, for other users' ranks.
 Source: proc(5); pidfd_open(2); torchrun's manual; srun's manual (SLURM_JOB_NODELIST,
-SLURM_TASKS_PER_NODE; block distribution, which is the default); the kubelet's names of cgroups
-(pod<uid>, with dashes or, under systemd, underscores) and its folders (pods/<uid>/etc-hosts).
+SLURM_TASKS_PER_NODE; block distribution, which is the default); the kubelet's folders
+(pods/<uid>/etc-hosts).
 """
 
 import os
@@ -35,6 +35,7 @@ from collectors.runtime.process_tree import (
     with_pod_job,
 )
 from collectors.runtime.slurm_jobs import slurm_job_of
+from collectors.runtime.tenants import POD_LOGS, pod_tenant, pod_uid
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
@@ -59,7 +60,7 @@ from outrider.base.rank_environment import (
 )
 from outrider.base.redaction import secret_values
 from outrider.base.system.linux import pidfd_open
-from outrider.model.job_keys import is_unguessable, job_key, own_id
+from outrider.model.job_keys import Tenant, is_unguessable, job_key, own_id
 from outrider.signals import Signal
 
 _OUTRIDER_RUN = re.compile(r"(?:^|[/\0])outrider(?:\.cli\.shell)?\0run\0")
@@ -114,7 +115,6 @@ TASKS_MAX = 256
 #: Nodes of a Slurm job that list all its nodes; the others report only their own ranks.
 LISTING_NODES = 16
 _TASKS = re.compile(r"(\d{1,4})(?:\(x(\d{1,5})\))?")
-_POD = re.compile(r"pod([0-9a-f]{8}[-_][0-9a-f]{4}[-_][0-9a-f]{4}[-_][0-9a-f]{4}[-_][0-9a-f]{12})")
 _HOSTS_FILE = re.compile(r"/pods/([0-9a-f-]{36})/etc-hosts /etc/hosts ")
 #: Time between reads of the known ranks' state, and between searches for new ranks.
 STATE_SECONDS = 2.0
@@ -184,17 +184,11 @@ def belongs_to_node(process: ProcessInfo, node: str, only_socket: str = "") -> b
 def within_quota(ranks: list[RankProcess]) -> list[RankProcess]:
     """Return the ranks in order. Of more than `RANKS_MAX`, each user gets an equal share."""
     order = attrgetter("job", "rank", "pid")
-    by_user: dict[int, list[RankProcess]] = {}
+    by_user: dict[Tenant, list[RankProcess]] = {}
     for rank in sorted(ranks, key=order):
-        by_user.setdefault(rank.user, []).append(rank)
+        by_user.setdefault(rank.pod_tenant or rank.user, []).append(rank)
     in_turns = filter(None, chain.from_iterable(zip_longest(*by_user.values())))
     return sorted(islice(in_turns, RANKS_MAX), key=order)
-
-
-def pod_uid(cgroup: str) -> str:
-    """Return the pod's uid in the text of /proc/PID/cgroup; empty if there is none."""
-    match = _POD.search(cgroup)
-    return match[1].replace("_", "-") if match else ""
 
 
 def expand_nodes(expression: str) -> list[str]:
@@ -350,8 +344,10 @@ class Processes(Collector):
         pods = sorted({process.pod for process in self._known.values() if process.pod})
         ranks = list(self._found_ranks())
         users = sorted({process.user for process in self._launchers()})
+        is_unknown = any(process.pod_tenant is None for process in self._known.values())
+        gap = f"a pod has no folder in {POD_LOGS}, so namespaces are not kept apart" * is_unknown
         return Readings(
-            signals=signals, samples=samples, ranks=ranks, pods=pods, launcher_users=users
+            signals=signals, samples=samples, ranks=ranks, pods=pods, launcher_users=users, gap=gap
         )
 
     def _launchers(self) -> Iterator[ProcessInfo]:
@@ -365,7 +361,7 @@ class Processes(Collector):
         for root, rank in self._ranks.items():
             key = (rank.pid, rank.start_ticks)
             secrets = self._secrets[key] = known[key] if key in known else self._read_secrets(rank)
-            job = job_key(rank.job, own_id(rank.launch, rank.job_user))
+            job = job_key(rank.job, own_id(rank.launch, rank.job_user.key))
             yield FoundRank(job, rank.rank, 0 if root in self._sdk_pids else rank.pid, secrets)
 
     def _read_secrets(self, rank: RankProcess) -> tuple[str, ...]:
@@ -522,6 +518,8 @@ class Processes(Collector):
         if before and not environment:
             environment = before.environment  # it is ending, or has overwritten its title
         is_launcher = bool(_OUTRIDER_RUN.search(read_text(f"{self._proc}/{pid}/cmdline") or ""))
+        user = self._user_of(pid) if environment or is_launcher else None
+        tenant = "" if user is None else pod_tenant(pid, user, self._proc)
         return ProcessInfo(
             pid,
             parent,
@@ -529,7 +527,8 @@ class Processes(Collector):
             command,
             environment,
             reads=before.reads + 1 if before else 1,
-            user=self._user_of(pid) if environment or is_launcher else 0,
+            user=user or 0,
+            pod_tenant=(before and before.pod_tenant) or tenant,
             executable=self._executable_of(pid),
             group=group,
             cpu_ticks=cpu_ticks,
@@ -597,7 +596,7 @@ class Processes(Collector):
                 "attempt": attempt,
                 "synchronous": False,
                 "told_by": ranks[0].launcher,
-                "user": ranks[0].job_user,
+                **ranks[0].job_user.data(),
                 "launch": ranks[0].launch,
             }
             if ranks[0].base is not None:
@@ -631,7 +630,7 @@ class Processes(Collector):
                 rank, pod=pod_uid(cgroup), oom_file=oom_file, oom_kills=_read_oom_kills(oom_file)
             )
         else:
-            if before.job_user != rank.job_user and not is_unguessable(before.launch):
+            if before.job_user.key != rank.job_user.key and not is_unguessable(before.launch):
                 self._former.append(before)
             self._ranks[root] = replace(
                 rank, pod=before.pod, oom_file=before.oom_file, oom_kills=before.oom_kills
@@ -699,7 +698,7 @@ class Processes(Collector):
         data: dict[str, object] = {
             "seen_by": "kernel",
             "told_by": rank.launcher,
-            "user": rank.job_user,
+            **rank.job_user.data(),
             "launch": rank.launch,
         }
         if rank.base is None:
@@ -723,7 +722,7 @@ class Processes(Collector):
         """Report ranks that are stopped, blocked in the kernel or zombies, and recoveries."""
         signals = []
         subjects = {
-            rank.pid: (rank.job, rank.rank, {"launch": own_id(rank.launch, rank.job_user)})
+            rank.pid: (rank.job, rank.rank, {"launch": own_id(rank.launch, rank.job_user.key)})
             for root, rank in self._ranks.items()
             if root not in self._sdk_pids
         }

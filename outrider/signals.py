@@ -15,7 +15,7 @@ from outrider.base.rank_environment import OWNER_CHARS_MAX
 from outrider.base.system.nesting import (
     check_depth,
 )
-from outrider.model.job_keys import job_key, own_id
+from outrider.model.job_keys import JobUser, job_key, own_id
 from outrider.model.restart_phases import RestartPhases
 
 Layer = Literal["hardware", "communication", "application", "operator"]
@@ -1172,7 +1172,7 @@ def reported_key(signal: Signal) -> str:
 
 def own_key(signal: Signal) -> str:
     """Return the key of a signal's job with its user, as far as the signal names them."""
-    launch, user = signal.data.get("launch"), signal.data.get("user")
-    if signal.job and launch and isinstance(user, int):
-        return job_key(signal.job, own_id(str(launch), user))
+    launch, user = signal.data.get("launch"), JobUser.of(signal.data)
+    if signal.job and launch and user is not None:
+        return job_key(signal.job, own_id(str(launch), user.key))
     return reported_key(signal)

@@ -60,4 +60,6 @@ class CollectorReports:
         if refused and state.condition == "reads":
             reason = f"user {refused[0]} runs `outrider run`, and is not in [agent] users"
             return CollectorStatus("broken", reason)
+        if state.gap and state.condition == "reads":
+            return CollectorStatus("broken", state.gap)
         return CollectorStatus(state.condition, state.reason[:REASON_CHARS_MAX])

@@ -37,16 +37,18 @@ from collectors.agent.uplink.spool import CHECK_SECONDS, Spool
 from collectors.agent.uplink.transport import WitnessLink
 from collectors.runtime.discovery import DiscoveredCollectors, make_context
 from collectors.runtime.memory import release_free_memory
+from collectors.runtime.tenants import for_node, for_site
 from collectors.runtime.types import FoundRank, RankUpdate
 from outrider import __version__
 from outrider.base.errors import InputError
+from outrider.base.rank_environment import is_user_id
 from outrider.config.agent import AgentSection
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
 from outrider.config.witness import WitnessSection
 from outrider.metrics import METRICS
-from outrider.model.job_keys import given_id, job_key, own_id
+from outrider.model.job_keys import JobUser, Tenant, given_id, is_pod, job_id_of, job_key, own_id
 from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import Order
@@ -326,9 +328,12 @@ class Agent:
 
     def _on_collector_signal(self, signal: Signal) -> None:
         launch = str(signal.data.get("launch"))  # collectors have ids with the user
-        user = launch.rpartition("user-")[2]
-        if user.isdecimal() and "user" not in signal.data and own_id(launch, int(user)) == launch:
-            data = signal.data | {"launch": given_id(launch), "user": int(user)}
+        own = launch.rpartition(".")[2]
+        if is_user_id(own) and "tenant" not in signal.data:
+            tenant = own.removeprefix("user-")
+            uid = int(tenant) if tenant.isdecimal() else None
+            user = JobUser(uid, tenant if uid is None else uid)
+            data = signal.data | {"launch": given_id(launch), **user.data()}
             signal = msgspec.structs.replace(signal, data=data)
         self._send(signal)
 
@@ -338,7 +343,7 @@ class Agent:
         self.jobs.observe(signal)
 
     def _send(self, signal: Signal) -> None:
-        self.outgoing.add(self._secrets.redacted(signal))
+        self.outgoing.add(for_site(self._secrets.redacted(signal)))
 
     def _update_collectors(self, suspected_job: str | None = None, *, stalled: bool = True) -> None:
         self.supervisor.notify(
@@ -375,9 +380,26 @@ class Agent:
             elif self.order_filter.accept(order):
                 self._execute(witness, order.with_listed_ranks())
 
+    def _own_id(self, order: Order, launch: str) -> str:
+        """Return the id that an order's job has on this node (see `JobUser.shares_job`)."""
+        tenants: list[Tenant] = [] if order.tenant is None else [for_node(order.tenant)]
+        if order.tenant is None:  # an agent of 0.5.0 has described it
+            users = (s.rank.job_user for s in self.ranks.table if s.rank.is_of(order.job, launch))
+            tenants += (user.key for user in users if user.uid == order.user)
+        if (
+            order.user is not None
+            and not is_pod(order.tenant)
+            and (job_id_of(launch) or not tenants)
+        ):
+            tenants.append(order.user)
+        ids = [own_id(launch, tenant) for tenant in tenants]
+        held = {slot.rank.job_key for slot in self.ranks.table}
+        keys = ((job_key(order.job or "", own), own) for own in ids)
+        return next((own for key, own in keys if key in held or self._has_process(key)), ids[0])
+
     def _execute(self, witness: str, order: Order) -> None:
-        if order.launch and order.user is not None:
-            order = msgspec.structs.replace(order, launch=own_id(order.launch, order.user))
+        if order.launch and (order.user, order.tenant) != (None, None):
+            order = msgspec.structs.replace(order, launch=self._own_id(order, order.launch))
         if order.order == "probe":
             self._execute_probe(witness, order)
             return

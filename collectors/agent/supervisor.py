@@ -82,6 +82,7 @@ class CollectorState:
     errors: int = 0
     samples: list[MetricSample] = field(default_factory=list)
     launcher_users: list[int] = field(default_factory=list)
+    gap: str = ""
     #: The samples that were last asked for, and their families.
     _grouped: tuple[list[MetricSample], list[MetricFamily]] | None = None
 
@@ -113,6 +114,7 @@ class CollectorState:
             case Readings(signals=found, samples=samples, note=note, launcher_users=users):
                 self._mark_good(note, result.now)
                 self.launcher_users = users
+                self.gap = result.outcome.gap
                 if samples is not None:
                     valid = [
                         sample

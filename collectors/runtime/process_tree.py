@@ -25,7 +25,7 @@ from outrider.base.rank_environment import (
     start_of,
     torchrun_name,
 )
-from outrider.model.job_keys import id_for_user, job_key, own_id
+from outrider.model.job_keys import JobUser, Tenant, id_for_user, job_key, own_id
 from outrider.protocol.pod_jobs import PodJob
 
 #: Programs that end with the one that they run. A batch script may not, but Slurm has its text.
@@ -51,6 +51,8 @@ class ProcessInfo:
     #: How often its environment has been read.
     reads: int = 1
     user: int = 0
+    #: As the function of this name returns it.
+    pod_tenant: str | None = ""
     #: Name of its executable: for a script, `command` is the script's.
     executable: str = ""
     #: Its process group; 0: unknown.
@@ -63,6 +65,10 @@ class ProcessInfo:
     is_excluded: bool = False
     #: Uid of its pod, if that decides which job it belongs to: it cannot name its job itself.
     pod: str = ""
+
+    @property
+    def tenant(self) -> Tenant:
+        return self.pod_tenant or self.user
 
     @property
     def may_be_rank(self) -> bool:
@@ -86,6 +92,7 @@ class RankProcess:
     launcher: which launcher's variables identify it.
     oom_file, oom_kills: its cgroup's `memory.events`, and the OOM kills counted there at first.
     user: number of the user that it runs as.
+    pod_tenant: the tenant of its pod; empty: it is in none.
     launcher_user: that of the `outrider run` that has started it; None: there is none.
     wrapper: pid of the topmost wrapper that runs this rank alone; 0: there is none. Below one,
         `pid` is the program that has used most processor time.
@@ -104,16 +111,18 @@ class RankProcess:
     oom_file: str = ""
     oom_kills: int = 0
     user: int = 0
+    pod_tenant: str = ""
     wrapper: int = 0
     launcher_user: int | None = None
 
     @property
     def job_key(self) -> str:
-        return job_key(self.job, own_id(self.launch, self.user))
+        return job_key(self.job, own_id(self.launch, self.pod_tenant or self.user))
 
     @property
-    def job_user(self) -> int:
-        return self.user if self.launcher_user is None else self.launcher_user
+    def job_user(self) -> JobUser:
+        uid = self.user if self.launcher_user is None else self.launcher_user
+        return JobUser(uid, self.pod_tenant or uid)
 
     @property
     def root(self) -> int:
@@ -138,7 +147,7 @@ def with_pod_job(process: ProcessInfo, pods: Mapping[str, PodJob]) -> ProcessInf
 
 
 def _key_of(process: ProcessInfo) -> str:
-    launch = own_id(launch_of(process.environment), process.user)
+    launch = own_id(launch_of(process.environment), process.tenant)
     return job_key(job_name(process.environment), launch)
 
 
@@ -160,9 +169,10 @@ def identify_rank(process: ProcessInfo) -> RankProcess | None:
         attempt=start + restarts_of(environment),
         gpu=local_rank_of(environment),
         launcher=launcher,
-        launch=id_for_user(launch_of(environment), process.user),
+        launch=id_for_user(launch_of(environment), process.tenant),
         base=start if restarts_differ_by_node(environment) else None,
         user=process.user,
+        pod_tenant=process.pod_tenant or "",
     )
 
 

@@ -58,6 +58,7 @@ class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):
     `ranks` tell the agent whose jobs run here. `note` names a source that replaces the usual one.
     `pods`: uids of the pods whose jobs the agent is to look up; None: the collector has none.
     `launcher_users`: those who run `outrider run` here. Only the launcher itself reports its job.
+    `gap`: why the reading is incomplete; empty: it is not.
     """
 
     signals: list[Signal] = []
@@ -66,6 +67,7 @@ class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):
     note: str = ""
     pods: list[str] | None = None
     launcher_users: list[int] = []
+    gap: str = ""
 
 
 class NoData(msgspec.Struct, frozen=True, tag="no_data"):

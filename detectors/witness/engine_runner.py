@@ -43,7 +43,7 @@ from outrider.catalogue import RESPONSES
 from outrider.incidents import CopyRequest, Decision, ProbeRequest, Vote, WitnessView
 from outrider.model.fleet import Fleet, Job
 from outrider.model.fleet_change import FleetChange
-from outrider.model.job_keys import given_id, id_of, job_key, name_of
+from outrider.model.job_keys import JobUser, given_id, id_of, job_key, name_of
 from outrider.protocol.heartbeat_signals import as_signal
 from outrider.protocol.restart_summaries import NodeRanks, as_node_ranks
 from outrider.protocol.step_summaries import NodeSteps, as_node_steps
@@ -453,7 +453,8 @@ class EngineRunner:
         self._remember_job(key, signal)
         # Witnesses may hear two users' jobs in different orders. The id with the user prevails.
         plain = job_key(name_of(key), given_id(id_of(key)))
-        if plain != key and plain in self.jobs and self.user_of(plain) == self.user_of(key):
+        holder, user = self.user_of(plain), JobUser.of(signal.data)
+        if plain != key and holder and user and holder.shares_job(user, id_of(plain)):
             self.forget_job(plain, Announce.NOTHING)
             self.on_dropped(plain)
         for other in others:
@@ -488,11 +489,10 @@ class EngineRunner:
             return start_of(self._job_signals[key])
         return 0, self.jobs[key].attempt if key in self.jobs else -1
 
-    def user_of(self, job: str) -> int | None:
+    def user_of(self, job: str) -> JobUser | None:
         """Return the user who runs a job; None: the job is unknown, or its description has none."""
         description = self._job_signals.get(job)
-        user = description.data.get("user") if description is not None else None
-        return user if isinstance(user, int) else None
+        return None if description is None else JobUser.of(description.data)
 
     def spares_of(self, job: str) -> tuple[str, ...]:
         """Return the nodes that wait in a job's allocation, as its launchers have described it."""

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from detectors.ledger.protocol import Ledger
-from outrider.model.job_keys import is_unguessable, job_key
+from outrider.model.job_keys import JobUser, is_pod, is_unguessable, job_key
 from outrider.protocol.wire import Order
 
 #: Orders in one answer.
@@ -41,7 +41,7 @@ class OrderBoard:
     """
 
     def __init__(
-        self, ledger: Ledger, user_of: Callable[[str], int | None] = lambda job: None
+        self, ledger: Ledger, user_of: Callable[[str], JobUser | None] = lambda job: None
     ) -> None:
         self._user_of = user_of
         self._ledger = ledger
@@ -102,10 +102,10 @@ class OrderBoard:
 
     def _encode(self, order: Order) -> bytes:
         """Add the job's user: on a node, another user's job may have the same name and id."""
-        user = None
-        if order.job and not is_unguessable(order.launch or ""):
-            user = self._user_of(job_key(order.job, order.launch))
-        return msgspec.json.encode(msgspec.structs.replace(order, user=user))
+        user = self._user_of(job_key(order.job, order.launch)) if order.job else None
+        if user is None or (is_unguessable(order.launch or "") and not is_pod(user.tenant)):
+            user = JobUser()
+        return msgspec.json.encode(msgspec.structs.replace(order, **user.data()))
 
     async def wait(self, node: str, seconds: float) -> None:
         """Return when there is a new order for `node`, or after `seconds`."""

@@ -235,6 +235,7 @@ class Witness:
         self.coverage = self.routes.coverage
         self.coverage.store_gaps = self.prometheus.gaps if self.prometheus else None
         self.coverage.sensor_gaps = self.sensors.gaps
+        self.coverage.job_gaps = self.rights.unwatched
         self.coverage.is_heard_by_majority = self.leader.is_heard_by_majority
         self.order_board = OrderBoard(self.ledger, self.engine.user_of)
         self.receiver: HeartbeatReceiver | None = None

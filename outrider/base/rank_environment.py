@@ -153,8 +153,9 @@ def launch_of(environment: Mapping[str, str]) -> str:
 
 
 def is_user_id(launch: str) -> bool:
-    """Return whether an id is `user-UID`, which agents give to a job without one."""
-    return launch.startswith("user-") and launch.removeprefix("user-").isdecimal()
+    """Return whether an id is `user-TENANT`, which agents give to a job without one."""
+    tenant = launch.removeprefix("user-")
+    return tenant != launch and (tenant.isdecimal() or tenant.startswith(("ns:", "name:")))
 
 
 def start_environment(

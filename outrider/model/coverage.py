@@ -56,6 +56,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     Attributes:
         is_blind: they should be watched. False: the site has no source for them.
         since, until: seconds since 1970; None: unknown, or the gap has not ended.
+        job: the key of the one job that is not watched; empty: the gap is not about one.
     """
 
     kinds: tuple[str, ...]
@@ -63,11 +64,13 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     is_blind: bool = True
     since: float | None = None
     until: float | None = None
+    job: str = ""
 
     def text(self, nodes: str = "") -> str:
         """Return the gap as one line. `nodes`: where it is."""
         is_all = set(self.kinds) >= KINDS.keys()
         what = "all signals" if is_all else ", ".join(KINDS.get(kind, kind) for kind in self.kinds)
+        what = f"job {self.job}" if self.job else what
         where = f" on {nodes}" if nodes else ""
         when = ""
         if self.since is not None and self.until is not None:
@@ -149,7 +152,8 @@ def summarize(nodes: Iterable[tuple[str, tuple[Gap, ...]]]) -> Coverage:
         blind_nodes += len(names) if blind_kinds else 0
         watched_nodes += len(names) if watched_kinds else 0
         for gap in gaps:
-            same, where = by_cause.setdefault((gap.kinds, gap.reason, gap.is_blind), ([], {}))
+            cause = (gap.kinds, gap.job, gap.reason, gap.is_blind)
+            same, where = by_cause.setdefault(cause, ([], {}))
             same.append(gap)
             where.update(dict.fromkeys(names))
     causes = sorted(by_cause.values(), key=lambda cause: (not cause[0][0].is_blind, -len(cause[1])))
@@ -206,6 +210,7 @@ def _shared(gaps: list[Gap], names: list[str]) -> SharedGap:
     ends = [gap.until for gap in gaps if gap.until is not None]
     return SharedGap(
         kinds=gaps[0].kinds,
+        job=gaps[0].job,
         reason=gaps[0].reason,
         is_blind=gaps[0].is_blind,
         since=min((gap.since for gap in gaps if gap.since is not None), default=None),

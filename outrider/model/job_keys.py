@@ -1,24 +1,70 @@
 """The key of a job: its scheduler's id, qualified by its name. Standard library only.
 
-The id is Slurm's job id, a Kubernetes uid, one that `outrider run` makes, or else `user-UID`;
+The id is Slurm's job id, a Kubernetes uid, one that `outrider run` makes, or `user-TENANT`;
 messages call it `launch`. Ids are only compared for equality. The name is part of the key because
 one id can have several trainings, and because logs and site files give no id. Tables in a witness
 use keys. What leaves it, such as a webhook or an order, has the name and the id as two fields.
 
-Users choose names and ids, so a job is also one user's. An agent's keys always have the user
-(`own_id`). A witness adds it only to a job whose name and id another user's job already has,
-unless that id cannot be guessed.
+Users choose names and ids, so a job is also one tenant's. An agent's keys always have the tenant
+(`own_id`). A witness adds it only to a job whose name and id another tenant's job already has.
 """
 
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from outrider.base.rank_environment import is_user_id
 
+#: Who has a job, its quotas, its copies and its secrets: the namespace of a pod, or else a user ID.
+#: Between hosts, whose numbers may differ, a local account has its name in place of its ID.
+type Tenant = int | str
+NAMESPACE: Final = "ns:"
+ACCOUNT: Final = "name:"
+
+_TENANT_CHARS_MAX: Final = 80
 _SPARE_OF: Final = "outrider-spare-of="
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+class JobUser(NamedTuple):
+    """Who runs a job on one node. None: unknown; agents of 0.5.0 report no tenant."""
+
+    uid: int | None = None
+    tenant: Tenant | None = None
+
+    @classmethod
+    def of(cls, data: Mapping[str, Any]) -> JobUser | None:
+        """Return the one in a signal's data; None: it names nobody."""
+        uid = data.get("user")
+        uid = uid if isinstance(uid, int) else None
+        tenant = data.get("tenant")
+        is_name = isinstance(tenant, str) and len(tenant) <= _TENANT_CHARS_MAX
+        tenant = tenant if isinstance(tenant, int) or is_name else None
+        return None if uid is None and tenant is None else cls(uid, tenant)
+
+    def data(self) -> dict[str, Any]:
+        """Return it as keys of a signal's data."""
+        return {"user": self.uid, "tenant": self.tenant}
+
+    @property
+    def key(self) -> Tenant:
+        """Its tenant, or else its user ID."""
+        return self.tenant or self.uid or 0
+
+    def shares_job(self, other: JobUser, launch: str) -> bool:
+        """Return whether what the two run under one name and this id is one job."""
+        if self.key == other.key:
+            return True
+        tenants = (self.tenant, other.tenant)
+        if None not in tenants and any(map(is_pod, tenants)):
+            return False
+        return self.uid == other.uid or is_unguessable(launch)
+
+
+def is_pod(tenant: object) -> bool:
+    """Return whether a tenant is a Kubernetes namespace."""
+    return isinstance(tenant, str) and tenant.startswith(NAMESPACE)
 
 
 def job_key(name: str, job_id: object = None) -> str:
@@ -38,24 +84,24 @@ def id_of(key: str) -> str:
     return key.rpartition("@")[2].replace("%40", "@").replace("%25", "%") if "@" in key else ""
 
 
-def id_for_user(launch: str, uid: int) -> str:
+def id_for_user(launch: str, tenant: Tenant) -> str:
     """Return the id of a process's job. A missing one, or another user's, becomes its user's."""
-    return given_id(launch) if job_id_of(launch) else f"user-{uid}"
+    return given_id(launch) if job_id_of(launch) else f"user-{tenant}"
 
 
-def own_id(launch: str, uid: int) -> str:
+def own_id(launch: str, tenant: Tenant) -> str:
     """Return an id that no other user's job can have: `4711.user-1000`, or `user-1000`."""
-    return f"{given_id(launch)}.user-{uid}" if job_id_of(launch) else f"user-{uid}"
+    return f"{given_id(launch)}.user-{tenant}" if job_id_of(launch) else f"user-{tenant}"
 
 
 def is_unguessable(launch: str) -> bool:
-    """Return whether an id is a UUID. That is one job, also in pods with user IDs of their own."""
+    """Return whether an id is a UUID. On hosts that is one job, whatever its users."""
     return _UUID.fullmatch(launch) is not None
 
 
 def given_id(launch: str) -> str:
     """Return an id without the user that `own_id` has added."""
-    while (parts := launch.rpartition(".user-"))[1] and parts[2].isdecimal():
+    while (parts := launch.rpartition(".user-"))[1] and is_user_id(f"user-{parts[2]}"):
         launch = parts[0]
     return launch
 

@@ -8,7 +8,7 @@ so a token that is read on an unencrypted connection does not sign heartbeats.
 The generation is the time of issue, in milliseconds since 1970. A revocation names the newest
 generation that is refused, so credentials issued later are valid.
 
-The launcher key is the same on all nodes. Agents derive from it a secret for each user and job,
+The launcher key is the same on all nodes. Agents derive from it a secret for each tenant and job,
 which the launchers of `outrider run` prove to each other.
 """
 
@@ -89,9 +89,9 @@ def launcher_key(key: bytes) -> bytes:
     return _derive(key, b"launcher")
 
 
-def job_secret(key: bytes, uid: int, job: str) -> bytes:
-    """Derive the secret of a user's job from a launcher key."""
-    return _derive(key, b"job", f"{uid}/{job}".encode(errors="surrogatepass"))
+def job_secret(key: bytes, tenant: int | str, job: str) -> bytes:
+    """Derive the secret of a tenant's job from a launcher key."""
+    return _derive(key, b"job", f"{tenant}/{job}".encode(errors="surrogatepass"))
 
 
 def wrap_keys(keys: Sequence[bytes], heartbeat_key: bytes) -> bytes:

@@ -102,6 +102,7 @@ def _form(signal: Signal) -> tuple[object, ...]:
         signal.job,
         signal.data.get("launch"),
         signal.data.get("user"),
+        signal.data.get("tenant"),
         signal.source,
         signal.value,
         signal.data.keys(),

@@ -132,6 +132,7 @@ def _belongs_to(first: Signal, step: Signal) -> bool:
         and step.job == first.job
         and step.data.get("launch") == first.data.get("launch")
         and step.data.get("user") == first.data.get("user")
+        and step.data.get("tenant") == first.data.get("tenant")
         and step.source == first.source
         and 0 <= step.t - first.t <= TOGETHER_SECONDS
         and step.data.keys() == first.data.keys()

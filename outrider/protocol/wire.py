@@ -163,7 +163,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         stalled: take the ranks' stacks and flight records in place of a copy (`copy`).
         replay: what the job's later attempts do (`drop`).
         launch: the job's id; None: any job of that name.
-        user: whose job it is; None: any user's.
+        user, tenant: whose job it is (`JobUser`); both None: anybody's.
         broken: whether this node is broken, for its launchers (in a `hold` of no job).
     """
 
@@ -189,6 +189,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replay: RerunPlan | None = None
     launch: str | None = None
     user: int | None = None
+    tenant: int | str | None = None
     placement: Placement | None = None
     broken: bool | None = None
 

@@ -30,6 +30,7 @@ from outrider.config.policy import Policy
 from outrider.config.witness import Member
 from outrider.launcher import messages
 from outrider.launcher.agent_link import description_line, exit_line
+from outrider.model.job_keys import JobUser
 from outrider.protocol.cells import SideCell, TrainerCell
 from outrider.protocol.local_socket.launcher import JobDescription
 from outrider.protocol.local_socket.rank import RankEvent
@@ -247,10 +248,10 @@ class LargeJobNode:
         """Handle a launcher's line, and return the job that it describes."""
         message = decode_line(line)
         if message.exit is not None:
-            self._manager.on_exit_report(message.exit, 0)
+            self._manager.on_exit_report(message.exit, JobUser(0, 0))
         if not isinstance(message.job, JobDescription):
             return None
-        self._manager.on_job_description(message.job, 0)
+        self._manager.on_job_description(message.job, JobUser(0, 0))
         return message.job
 
     # --- the hardware ---

@@ -113,7 +113,7 @@ class Node:
         self.ranks._on_exit(slot, None)
         rank = slot.rank
         report = ExitReport(job=job, attempt=rank.attempt, rank=number, code=code, pid=rank.pid)
-        self.ranks.on_exit_report(report, rank.uid)
+        self.ranks.on_exit_report(report, rank.job_user)
 
     def settle(self):
         self.store.unmap_removed()

@@ -13,8 +13,9 @@ import pytest
 from support.launchers import SECONDS
 from support.time_limits import patient
 
-from collectors.processes import Processes, ProcessInfo, identify_rank, pod_uid
+from collectors.processes import Processes, ProcessInfo, identify_rank
 from collectors.runtime.process_tree import ProcessTree
+from collectors.runtime.tenants import pod_uid
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
 from detectors.witness.intake.job_membership import JobAssembler
 from drills.harness.ports import free_port

@@ -62,7 +62,7 @@ class Node:
             emit=self.signals.append,
             step_seconds=0.0,
             launchers=int,
-            partner=Mock(partners=1, resolve=str),
+            partner=Mock(partners=1, resolve=str, kept=list),
             on_change=Mock(),
         )
         self.server = LocalSocketServer(self.loop, folder / "s", "n1", (), ranks)

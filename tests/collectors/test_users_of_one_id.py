@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import pwd
 import signal
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from testbed.fake_witness import AgentClient
 
 OWNER = 65533
 OTHER = 65534
+DAEMON = 1
 JOB = {"job": "j", "launch": "7"}
 EXIT = {"exit": {**JOB, "attempt": 1, "rank": 0, "code": 1}}
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as two other users")
@@ -76,7 +78,9 @@ class SharedNode:
 
 @pytest.fixture
 def node(make_site: Callable[..., Site]) -> Iterator[SharedNode]:
-    site = make_site(1, f"users = [{OWNER}, {OTHER}]\ncollectors = {{ processes = true }}")
+    site = make_site(
+        1, f"users = [{OWNER}, {OTHER}, {DAEMON}]\ncollectors = {{ processes = true }}"
+    )
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name, contextlib.ExitStack() as resources:
         os.chmod(name, 0o755)
         yield SharedNode(site, name, resources)
@@ -103,6 +107,31 @@ def test_an_order_reaches_only_the_ranks_of_its_user(node: SharedNode) -> None:
         node.witness.order(number=1, id="o", order="stop", user=OTHER, **JOB)
         node.witness.wait(lambda _: progress_page.read_command(other, 0))
         assert not progress_page.read_command(own, 0)
+
+
+@as_root
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("launch", "tenant", "user"),
+    [("", "{}", OTHER), ("7", "{}", OTHER), ("7", "name:elsewhere", DAEMON), ("7", None, DAEMON)],
+)
+def test_an_account_is_followed_by_its_name(node: SharedNode, launch, tenant, user) -> None:
+    account = f"name:{pwd.getpwuid(DAEMON).pw_name}"
+    hello = {"hello": "rank", "job": "j", "launch": launch, "slot": 0, "rank": 0, "world": 2}
+    answers = [node.connect(uid).request(hello) for uid in (DAEMON, OTHER)]
+    data = node.witness.first("job", job="j").data
+    assert (data["user"], data["tenant"]) == (DAEMON, account)
+    assert data["launch"] == (launch or f"user-{account}")
+    own, other = (progress_page.open_progress_page(answer["progress"]) for answer in answers)
+    with own, other:
+        whose = {
+            "launch": data["launch"],
+            "user": user,
+            "tenant": tenant and tenant.format(account),
+        }
+        node.witness.order(number=1, id="o", order="stop", job="j", **whose)
+        node.witness.wait(lambda _: progress_page.read_command(own, 0))
+        assert not progress_page.read_command(other, 0)
 
 
 @pytest.mark.slow

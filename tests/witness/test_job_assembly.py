@@ -33,9 +33,8 @@ def report(
 def test_publishes_a_job_when_its_last_rank_is_reported() -> None:
     assembler = JobAssembler()
     assert assembler.add(report("n2", (2, 0), (3, 1))) is None
-    assert assembler.incomplete == 1
     whole = assembler.add(report("n1", (0, 0), (1, 1)))
-    assert whole is not None and assembler.incomplete == 0
+    assert whole is not None
     assert whole.data == {
         "attempt": 0,
         "synchronous": False,
@@ -234,14 +233,14 @@ def test_ignores_malformed_reports(strange: dict[str, Any]) -> None:
     data = {"world": 2, "members": [[0, 0]]} | strange
     assembler = JobAssembler()
     assert assembler.add(Signal(t=1.0, kind="job", node="n1", job="j", value=0, data=data)) is None
-    assert assembler.incomplete == 0
+    assert not assembler._jobs
 
 
 def test_remembers_a_limited_number_of_jobs() -> None:
     assembler = JobAssembler()
     for number in range(JOBS_MAX + 50):
         assembler.add(report("n1", (0, 0), job=f"j{number}"))
-    assert assembler.incomplete == JOBS_MAX
+    assert len(assembler._jobs) == JOBS_MAX
 
 
 def test_the_engine_gets_a_job_only_when_it_is_complete(

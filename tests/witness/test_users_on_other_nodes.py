@@ -9,9 +9,14 @@ from msgspec.structs import replace
 from test_summaries_fast_path import make_witness
 
 from alerts.webhook_schema import for_receiver
+from detectors.ledger.views import CouncilView
+from detectors.witness.api.teams import JobScope
+from detectors.witness.intake.node_rights import REPORT_SECONDS, UNWATCHED_SECONDS
 from detectors.witness.service import Witness
 from outrider.base.system.clock import ManualClock
-from outrider.model.job_keys import job_id_of, own_id
+from outrider.config.security import Team
+from outrider.model.coverage import Coverage, SharedGap
+from outrider.model.job_keys import JobUser, job_id_of, own_id
 from outrider.protocol.step_summaries import summarize
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, reported_key
@@ -40,7 +45,7 @@ class Site:
         """Return key -> user and nodes."""
         engine = self.witness.engine
         return {
-            key: (engine.user_of(key), [node for node, _ in job.slots])
+            key: (engine.user_of(key).uid, [node for node, _ in job.slots])
             for key, job in engine.jobs.items()
             if job.job == "llm"
         }
@@ -144,3 +149,86 @@ async def test_pods_with_user_ids_of_their_own_are_one_job(site: Site, owner: in
     assert {key: nodes for key, (_, nodes) in site.jobs().items()} == {f"llm@{uid}": ["n1", "n2"]}
     order = Order(number=1, id="o", order="publish", job="llm", launch=uid)
     assert json.loads(site.witness.order_board._encode(order)).get("user") is None
+
+
+UUID = "6f1d0c52-93ab-4e0e-8a53-0b7c2f4d9e11"
+ALICE = JobUser(1000, "name:alice")
+POD = JobUser(0, "ns:a")
+
+
+def start_as(site: Site, launch: str, *users: JobUser, attempt: int = 1) -> None:
+    """Report one rank on each node, as agents do."""
+    for rank, user in enumerate(users):
+        data = {"launch": launch or own_id("", user.key), "attempt": attempt, **user.data()}
+        site.send(about("job", f"n{rank + 1}", attempt, members=[[rank, 0]], world=2, **data))
+
+
+def blind_spots(site: Site, after_seconds: float) -> list[SharedGap]:
+    site.witness.clock.advance(after_seconds)
+    return [gap for gap in site.witness.coverage.summary(CouncilView()).gaps if gap.job]
+
+
+@pytest.mark.parametrize(
+    ("launch", "first", "second"),
+    [
+        ("", ALICE, JobUser(OTHER, "name:alice")),
+        ("7", ALICE, JobUser(OTHER, "name:alice")),
+        ("7", ALICE, JobUser(1000, 1000)),
+        ("", POD, JobUser(231072, "ns:a")),
+        ("7", POD, JobUser(231072, "ns:a")),
+        ("7", JobUser(0), POD),
+    ],
+)
+async def test_one_tenant_has_one_job_whatever_its_user_ids(site: Site, launch, first, second):
+    for attempt, users in enumerate([(first, second), (second, first)], 1):
+        start_as(site, launch, *users, attempt=attempt)
+        ((key, (_, nodes)),) = site.jobs().items()
+        assert nodes == ["n1", "n2"] and site.witness.engine.jobs[key].attempt == attempt
+    for rank, user in enumerate((second, first)):
+        data = {"launch": launch or own_id("", user.key), "attempt": 2, **user.data()}
+        site.send(about("step", f"n{rank + 1}", 5, rank, **data))
+    assert [reported_key(signal) for signal in site.heard if signal.kind == "step"] == [key] * 2
+    assert not blind_spots(site, UNWATCHED_SECONDS)
+
+
+@pytest.mark.parametrize("launch", ["7", UUID])
+@pytest.mark.parametrize("other", [JobUser(0, "ns:b"), JobUser(0, 0)])
+async def test_nobody_speaks_for_a_namespace(site: Site, launch: str, other: JobUser) -> None:
+    start_as(site, launch, POD, POD)
+    start_as(site, launch, other, other)
+    site.send(about("process_exit", "n1", 1, 0, launch=launch, **other.data()))
+    assert site.keys_of("process_exit") == {f"llm@{own_id(launch, other.key)}"}
+    assert site.jobs().keys() == {f"llm@{launch}", *site.keys_of("process_exit")}
+    order = Order(number=1, id="o", order="stop", job="llm", launch=launch)
+    assert json.loads(site.witness.order_board._encode(order))["tenant"] == "ns:a"
+
+
+@pytest.mark.parametrize("launch", ["", "7"])
+async def test_a_job_of_two_users_is_a_blind_spot_until_it_ends(site: Site, launch: str) -> None:
+    users = (ALICE, JobUser(OTHER, "name:bob"))
+    start_as(site, launch, *users)
+    assert not blind_spots(site, UNWATCHED_SECONDS - 1)
+    gaps = blind_spots(site, 1)
+    assert [gap.nodes for gap in gaps] == ["n1", "n2"]
+    assert all("blind: job llm@" in gap.text() and "another user" in gap.text() for gap in gaps)
+    for team, shown in (("llm", 2), ("other", 0)):
+        scope = JobScope((Team(name="t", jobs=(team,)),))
+        assert len(scope.of_coverage(Coverage(gaps=tuple(gaps))).gaps) == shown
+    data = {"launch": launch or own_id("", ALICE.key), **ALICE.data()}
+    site.send(about("process_exit", "n1", 0, 0, **data))
+    assert [gap.nodes for gap in blind_spots(site, 0)] == ["n2"]
+    assert not blind_spots(site, REPORT_SECONDS), "its agent no longer reports it"
+
+
+async def test_a_listed_job_of_two_users_is_a_blind_spot(site: Site) -> None:
+    for node, user in (("n1", ALICE), ("n2", JobUser(OTHER, "name:bob"))):
+        site.send(about("job", node, 1, slots=[["n1", 0], ["n2", 0]], **user.data()))
+    assert [gap.nodes for gap in blind_spots(site, UNWATCHED_SECONDS)] == ["n1", "n2"]
+
+
+async def test_a_job_that_lacks_ranks_is_a_blind_spot_until_they_come(site: Site) -> None:
+    start_as(site, "7", ALICE)
+    (gap,) = blind_spots(site, UNWATCHED_SECONDS)
+    assert gap.job == "llm@7" and "have not started" in gap.reason
+    start_as(site, "7", ALICE, ALICE)
+    assert not blind_spots(site, 0)

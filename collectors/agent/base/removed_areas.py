@@ -10,6 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from outrider.model.job_keys import Tenant
+
 #: In place of a user, for an area that the agent's process for partner copies may have mapped.
 _PARTNER: Final = -1
 #: That process unmaps it within a second. After this time something else holds it, such as the
@@ -30,16 +32,16 @@ class RemovedAreas:
     """
 
     def __init__(self) -> None:
-        #: Descriptor -> (uid, bytes).
-        self._areas: dict[int, tuple[int, int]] = {}
+        #: Descriptor -> (tenant, bytes).
+        self._areas: dict[int, tuple[Tenant, int]] = {}
         self._threads: list[threading.Thread] = []
         self._unmapped_by = 0.0
 
-    def add(self, path: Path, uid: int, size_bytes: int) -> None:
+    def add(self, path: Path, tenant: Tenant, size_bytes: int) -> None:
         """Unlink an area, if it exists; `free` releases its memory."""
         with contextlib.suppress(OSError):
             descriptor = open_rank_file(path)
-            self._areas[descriptor] = (uid, size_bytes)
+            self._areas[descriptor] = (tenant, size_bytes)
         path.unlink(missing_ok=True)
 
     def add_partner_area(self, path: Path) -> None:
@@ -55,9 +57,9 @@ class RemovedAreas:
         is_being_unmapped = self.sizes(_PARTNER) and time.monotonic() < self._unmapped_by
         return bool(self._threads or is_being_unmapped)
 
-    def sizes(self, uid: int) -> list[int]:
+    def sizes(self, tenant: Tenant) -> list[int]:
         """Return the bytes of each area of a user."""
-        return [size for user, size in self._areas.values() if user == uid]
+        return [size for user, size in self._areas.values() if user == tenant]
 
     def files(self) -> list[tuple[Path, int]]:
         """Return a path to each area, and the bytes with which it is counted."""
@@ -69,9 +71,9 @@ class RemovedAreas:
     def free(self, *, wait: bool = False) -> None:
         """Free those that no process has open; in threads unless `wait`: gigabytes take long."""
         self._threads = [thread for thread in self._threads if thread.is_alive()]
-        for descriptor, (uid, _) in list(self._areas.items()):
+        for descriptor, (tenant, _) in list(self._areas.items()):
             close: Callable[[int], None] = os.close
-            if uid not in (0, os.geteuid()):
+            if tenant not in (0, os.geteuid()):
                 try:
                     # Granted only to a file's one user. The usual signal, SIGIO, ends a process.
                     fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)

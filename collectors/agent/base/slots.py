@@ -23,9 +23,11 @@ import msgspec
 
 from collectors.agent.base.removed_areas import RemovedAreas, open_rank_file
 from collectors.runtime.files import list_folder, replace_file
+from collectors.runtime.pidfd import process_start_ticks
+from collectors.runtime.tenants import pod_tenant
 from outrider.base.system.host_memory import free_bytes
 from outrider.base.system.linux import fix_size, has_fixed_size, memory_file
-from outrider.model.job_keys import job_key, own_id
+from outrider.model.job_keys import JobUser, Tenant, job_key, own_id
 from outrider.protocol import area, cells, progress_page
 from outrider.protocol.copy_budget import (
     MemoryUse,
@@ -41,7 +43,7 @@ from outrider.signals import JobOwner
 #: half of the rest.
 SLOTS_MAX = 128
 #: Part of the file system that the copies of one user may take, and of the budget of a node without
-#: GPUs. Root is not limited.
+#: GPUs. The host's root is not limited.
 USER_PART = 0.8
 #: The driver lists the node's GPUs here.
 GPUS_FOLDER = "/proc/driver/nvidia/gpus"
@@ -123,6 +125,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         pid, uid, gid: from the kernel.
+        pod_tenant: the tenant of its pod; empty: it is in none.
         launcher_uid: the user of the `outrider run` that has started it, if that is another.
         start_ticks: when the process started, in clock ticks since boot.
         open_gpus: the device files of GPUs that it had open at its `hello`; None: unknown.
@@ -159,6 +162,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = 0
     uid: int = 0
     gid: int = 0
+    pod_tenant: str = ""
     launcher_uid: int | None = None
     boot: str = ""
     start_ticks: int = msgspec.field(default=0, name="born")
@@ -169,13 +173,18 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
         return (self.job, self.job_id, self.slot)
 
     @property
-    def job_user(self) -> int:
-        return self.uid if self.launcher_uid is None else self.launcher_uid
+    def tenant(self) -> Tenant:
+        return self.pod_tenant or self.uid
+
+    @property
+    def job_user(self) -> JobUser:
+        uid = self.uid if self.launcher_uid is None else self.launcher_uid
+        return JobUser(uid, self.pod_tenant or uid)
 
     @property
     def job_id(self) -> str:
         """Its job's id on this node, which no other user can give; empty: it is unknown."""
-        return self.launch and own_id(self.launch, self.job_user)
+        return self.launch and own_id(self.launch, self.job_user.key)
 
     @property
     def job_key(self) -> str:
@@ -184,7 +193,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def job_at_partner(self) -> str:
         """Its job's name and user. A later submission takes over the areas at a partner."""
-        return job_key(self.job, self.uid)
+        return job_key(self.job, self.tenant)
 
     @property
     def claim(self) -> tuple[str, int]:
@@ -205,8 +214,8 @@ def of_newest_start(ranks: Collection[ConnectedRank]) -> set[ConnectedRank]:
     identify it: each submission counts from 1.
     """
     in_order = sorted(ranks, key=lambda rank: (rank.start_ticks, rank.attempt))
-    newest = {(rank.job, rank.uid): (rank.launch, rank.attempt) for rank in in_order}
-    return {rank for rank in ranks if (rank.launch, rank.attempt) == newest[rank.job, rank.uid]}
+    newest = {(rank.job, rank.tenant): (rank.launch, rank.attempt) for rank in in_order}
+    return {rank for rank in ranks if (rank.launch, rank.attempt) == newest[rank.job, rank.tenant]}
 
 
 def described_ranks(folder: Path, job: str | None = None) -> dict[ConnectedRank, Path]:
@@ -232,10 +241,10 @@ def user_share(
         slots, partner: the folders of this node's copies, and of those kept for other nodes.
         partner_bytes: what is to be kept for the rank, which runs elsewhere; None: it starts here.
     """
-    if rank.uid in (0, os.getuid()):
+    if rank.tenant in (0, os.getuid()):
         return None
     own, kept = (
-        {other: path for other, path in found.items() if other.uid == rank.uid}
+        {other: path for other, path in found.items() if other.tenant == rank.tenant}
         for found in (described_ranks(slots), described_ranks(partner) if partner else {})
     )
     need = use_of(path.with_suffix(end) for path in own.values() for end in (".copy", ".previous"))
@@ -362,7 +371,7 @@ class Slot:
 
     def has_copies_for(self, rank: ConnectedRank) -> bool:
         """Return whether a rank that gets a new slot in place of this one may resume from it."""
-        if self.rank.disowned or self.rank.uid != rank.uid:
+        if self.rank.disowned or self.rank.tenant != rank.tenant:
             return False
         if self.rank.attempt < rank.attempt:
             return bool(self.previous_bytes or self.labels())
@@ -380,13 +389,13 @@ class Slot:
     def release_previous(self) -> None:
         """Free the copies of the attempt before."""
         if self.previous_bytes:
-            self._removed.add(self.previous, self.rank.uid, self.previous_bytes)
+            self._removed.add(self.previous, self.rank.tenant, self.previous_bytes)
             self.previous_bytes = 0
             self._removed.free()
 
     def release_own(self) -> None:
         """Replace the copy area of a rank that never finished a step by an empty one."""
-        self._removed.add(self.copy, self.rank.uid, area.area_bytes(self.rank.copy_bytes))
+        self._removed.add(self.copy, self.rank.tenant, area.area_bytes(self.rank.copy_bytes))
         self._removed.free(wait=True)
         self.rank = msgspec.structs.replace(self.rank, copy_bytes=0)
         area.create(self.copy, copy_bytes=0)
@@ -485,7 +494,7 @@ class Slot:
         for path in (self.progress, self.meta):
             path.unlink(missing_ok=True)
         for path, size in self.areas():
-            self._removed.add(path, self.rank.uid, size)
+            self._removed.add(path, self.rank.tenant, size)
         self._removed.free(wait=wait)
 
 
@@ -663,7 +672,7 @@ class NodeSlots:
                 (slot.ended or slot.is_of_process(rank))
                 and same_slot
                 and slot.rank.job_id != rank.job_id
-                and slot.rank.uid == rank.uid
+                and slot.rank.tenant == rank.tenant
             ):
                 self.drop(slot)  # of an earlier submission, or stored without an id
         known = self._slots.get(rank.key)
@@ -714,9 +723,9 @@ class NodeSlots:
     def _why_no_room(self, rank: ConnectedRank) -> str:
         """Return which limit a new slot would exceed; empty: none."""
         self.removed.free()
-        kept = self.removed.sizes(rank.uid)
+        kept = self.removed.sizes(rank.tenant)
         others = [slot for slot in self if slot.rank.key != rank.key]
-        own = len(kept) + sum(slot.rank.uid == rank.uid for slot in others)
+        own = len(kept) + sum(slot.rank.tenant == rank.tenant for slot in others)
         if own >= SLOTS_MAX - len(others):
             return f"{len(others)} slots are in use on this node, {own} of them by this user"
         if not rank.copy_bytes:
@@ -728,9 +737,9 @@ class NodeSlots:
                 f"({self._bytes_max}, of which {self.size_bytes()} are in use)"
             )
         free = os.statvfs(self._folder)
-        taken = sum(slot.size_bytes for slot in self if slot.rank.uid == rank.uid)
+        taken = sum(slot.size_bytes for slot in self if slot.rank.tenant == rank.tenant)
         allowed = USER_PART * free.f_blocks * free.f_frsize - taken - sum(kept)
-        if rank.uid and size > allowed:
+        if rank.tenant and size > allowed:
             return (
                 f"this user's ranks may keep copies of {max(0, int(allowed / 2))} more bytes"
                 f" in {self._folder}"
@@ -770,6 +779,9 @@ class NodeSlots:
     def _adopt_one(self, meta: Path) -> Slot | None:
         try:
             rank = msgspec.json.decode(meta.read_bytes(), type=ConnectedRank)
+            if not rank.pod_tenant and process_start_ticks(rank.pid) == rank.start_ticks:
+                found = pod_tenant(rank.pid, rank.uid)  # 0.5.0 has not stored it
+                rank = msgspec.structs.replace(rank, pod_tenant=found or "")
             slot = Slot(self._folder, rank, self.removed, meta.stem)
             if rank.boot != self._boot:
                 return None

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot
 from collectors.agent.copies.partner import PartnerCopies
-from outrider.model.job_keys import addresses, job_key
+from outrider.model.job_keys import Tenant, addresses, job_key
 from outrider.protocol.area import WhyGone
 
 #: Jobs of which it is remembered why their copies are gone.
@@ -71,7 +71,7 @@ class _Attempt(NamedTuple):
     job: str
     launch: str
     number: int
-    uid: int
+    tenant: Tenant
 
     @property
     def key(self) -> str:
@@ -79,7 +79,7 @@ class _Attempt(NamedTuple):
 
     @classmethod
     def of(cls, rank: ConnectedRank) -> _Attempt:
-        return cls(rank.job, rank.job_id, rank.base or rank.attempt, rank.uid)
+        return cls(rank.job, rank.job_id, rank.base or rank.attempt, rank.tenant)
 
 
 @dataclass(slots=True)
@@ -119,7 +119,7 @@ class CopyOwner:
         self._has_process = has_process
         self._being_written = being_written
         self._active_t: dict[_Attempt, float] = {}
-        self._gone: dict[tuple[str, int], tuple[_Attempt, WhyGone]] = {}
+        self._gone: dict[tuple[str, Tenant], tuple[_Attempt, WhyGone]] = {}
 
     def free_unneeded(self) -> None:
         """Free what no job needs, and what has left the node if memory is short."""
@@ -162,7 +162,7 @@ class CopyOwner:
 
     def why_gone(self, rank: ConnectedRank) -> WhyGone | None:
         """Return why the copies from which a starting rank would resume are gone, if they are."""
-        if (known := self._gone.get((rank.job, rank.uid))) is None:
+        if (known := self._gone.get((rank.job, rank.tenant))) is None:
             return None
         earlier, why = known
         own = _Attempt.of(rank)
@@ -173,7 +173,7 @@ class CopyOwner:
         slot.has_trained = True
         slot.release_previous()
         if self.why_gone(slot.rank):
-            del self._gone[slot.rank.job, slot.rank.uid]
+            del self._gone[slot.rank.job, slot.rank.tenant]
 
     def note_snapshot(
         self, rank: ConnectedRank, state: object, cause: object, step: object
@@ -232,8 +232,8 @@ class CopyOwner:
         self._free(copies)
 
     def _remember(self, attempt: _Attempt, why: WhyGone) -> None:
-        self._gone.pop((attempt.job, attempt.uid), None)
-        self._gone[attempt.job, attempt.uid] = attempt, why
+        self._gone.pop((attempt.job, attempt.tenant), None)
+        self._gone[attempt.job, attempt.tenant] = attempt, why
         if len(self._gone) > JOBS_REMEMBERED:
             del self._gone[next(iter(self._gone))]
 
@@ -249,4 +249,4 @@ def _supersedes(later: _Attempt, earlier: _Attempt, *, is_present: bool) -> bool
     """Return whether an attempt continues another: of its job, or of one that has left the node."""
     if later.key == earlier.key:
         return later.number > earlier.number
-    return (later.job, later.uid) == (earlier.job, earlier.uid) and not is_present
+    return (later.job, later.tenant) == (earlier.job, earlier.tenant) and not is_present

@@ -145,7 +145,7 @@ class CopyReceiver:
         self._proven.add(connection, peer)
         connection.settimeout(TIMEOUT_SECONDS)
 
-    def _areas_of(self, job: str, slot: int) -> Iterator[tuple[Path, bytes, int]]:
+    def _areas_of(self, job: str, slot: int) -> Iterator[tuple[Path, bytes, str]]:
         """Yield the copy areas of a slot, each with its key and user. Those for partners first."""
         name = f"{quote(job, safe='')}*.{slot}"
         for description in (
@@ -158,7 +158,7 @@ class CopyReceiver:
                 continue
             for suffix, key in ((".copy", rank.copies_key), (".previous", rank.previous_key)):
                 if key and (rank.job, rank.slot) == (job, slot):
-                    yield description.with_suffix(suffix), key.encode(), rank.uid
+                    yield description.with_suffix(suffix), key.encode(), f"user {rank.tenant}"
 
     def _serve_copy(
         self, connection: socket.socket, nonce: bytes, signed: SignedHeader, request: FetchRequest
@@ -168,8 +168,8 @@ class CopyReceiver:
         if not found:
             return
         # A rank's own area has later steps than those that are held for sending.
-        path, key, uid = max(found, key=lambda each: _newest_step(each[0], request))
-        self._admit(connection, f"user {uid}")
+        path, key, user = max(found, key=lambda each: _newest_step(each[0], request))
+        self._admit(connection, user)
         with os.fdopen(open_rank_file(path), "rb") as file:
             labels = area.read_labels(file.fileno())
             wanted = (label for label in labels if request.first <= label.step <= request.last)

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 
 from collectors.agent.base.metrics import MetricFamily, metric_family
-from outrider.model.job_keys import job_key
+from outrider.model.job_keys import Tenant, job_key
 from outrider.signals import PHASES, Signal, SignalData, as_metric_value
 
 #: Jobs kept; a node runs a few at a time.
@@ -39,7 +39,7 @@ class _Rank:
 
 
 class _Job:
-    def __init__(self, user: int | None) -> None:
+    def __init__(self, user: Tenant | None) -> None:
         self.user = user
         self.attempt = 0
         self.updated_at = 0.0
@@ -89,7 +89,7 @@ class JobMetrics:
         if signal.job is None or signal.rank is None or signal.kind not in _OBSERVERS:
             return
         with self._lock:
-            job = self._job(signal.job, signal.data.get("user"))
+            job = self._job(signal.job, signal.data.get("tenant", signal.data.get("user")))
             attempt = signal.data.get("attempt")
             if isinstance(attempt, int) and attempt != job.attempt:
                 if attempt < job.attempt:
@@ -117,7 +117,7 @@ class JobMetrics:
                     samples.setdefault(metric, []).append((all_labels, value))
         return [metric_family(metric, found) for metric, found in samples.items()]
 
-    def _job(self, name: str, user: int | None) -> _Job:
+    def _job(self, name: str, user: Tenant | None) -> _Job:
         own = job_key(name, f"user-{user}")  # the label of a second user's job of that name
         if own in self._jobs or (name in self._jobs and user not in (None, self._jobs[name].user)):
             name = own

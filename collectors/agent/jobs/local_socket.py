@@ -2,7 +2,7 @@
 
 The messages are defined in `outrider.protocol.local_socket`. Peer credentials are checked. A client
 can only disturb its own connection: the length of lines, the rate of events and the kinds of
-signals are limited, and all that it sends is about jobs of its own user.
+signals are limited, and all that it sends is about jobs of its own tenant.
 """
 
 import contextlib
@@ -21,10 +21,11 @@ from collectors.agent.base.slots import ConnectedRank
 from collectors.agent.jobs.allowed_users import AllowedUsers
 from collectors.runtime.pidfd import process_parent, process_start_ticks, process_state
 from collectors.runtime.slurm_jobs import slurm_job_of
+from collectors.runtime.tenants import pod_tenant
 from outrider.base.errors import InputError
 from outrider.base.system.nesting import check_depth, load_json
 from outrider.base.token_bucket import TokenBucket
-from outrider.model.job_keys import addresses, id_for_user, job_key, own_id
+from outrider.model.job_keys import JobUser, Tenant, addresses, id_for_user, job_key, own_id
 from outrider.model.timeout_order import SiteTimeouts
 from outrider.protocol.local_socket import launcher as launcher_messages
 from outrider.protocol.local_socket import rank as rank_messages
@@ -101,19 +102,19 @@ class ConnectionHandler(Protocol):
 
     def launcher_uid(self, pid: int) -> int | None: ...
 
-    def former_rank(self, job: str, uid: int) -> int | None: ...
+    def former_rank(self, job: str, tenant: Tenant) -> int | None: ...
 
     def on_rank_hello(self, rank: ConnectedRank, connection: Connection) -> None: ...
 
     def on_rank_event(self, rank: ConnectedRank, event: RankEvent) -> None: ...
 
-    def on_exit_report(self, report: ExitReport, uid: int) -> None: ...
+    def on_exit_report(self, report: ExitReport, user: JobUser) -> None: ...
 
-    def on_restart_report(self, report: RestartReport, uid: int) -> None: ...
+    def on_restart_report(self, report: RestartReport, user: JobUser) -> None: ...
 
-    def on_preflight(self, report: PreflightReport, uid: int) -> None: ...
+    def on_preflight(self, report: PreflightReport, user: JobUser) -> None: ...
 
-    def on_job_description(self, job: JobDescription, uid: int) -> None: ...
+    def on_job_description(self, job: JobDescription, user: JobUser) -> None: ...
 
 
 def shared_folders(pid: int) -> tuple[str, ...]:
@@ -215,6 +216,8 @@ class Connection:
         self._server = server
         self._connection = connection
         self.pid, self.uid, self.gid = peer
+        self._pod_tenant = pod_tenant(self.pid, self.uid) or ""
+        self.tenant = self._pod_tenant or self.uid
         self.rank: ConnectedRank | None = None
         self.role = ""
         self.job = ""  # the key of a launcher's
@@ -225,7 +228,7 @@ class Connection:
         self.hang_seconds: int | None = None
         self._buffer = bytearray()
         self._rate = _event_bucket()
-        self._limits = server.limits_of(self.uid)
+        self._limits = server.limits_of(self.tenant)
         # Now, and not at the `hello`: a client could wait until another process has its pid.
         self._shared_folders = shared_folders(self.pid)
         self._slurm_job = slurm_job_of(self.pid)
@@ -323,6 +326,7 @@ class Connection:
             pid=self.pid,
             uid=self.uid,
             gid=self.gid,
+            pod_tenant=self._pod_tenant,
             launcher_uid=self._launcher_uid,
         )
         self._server.handler.on_rank_hello(self.rank, self)
@@ -339,6 +343,7 @@ class Connection:
                 pid=self.pid,
                 uid=self.uid,
                 gid=self.gid,
+                pod_tenant=self._pod_tenant,
                 launcher_uid=self._launcher_uid,
                 start_ticks=self.start_ticks,
             )
@@ -359,14 +364,14 @@ class Connection:
             broken=server.is_broken,
         )
         if hello.job:
-            launch = own_id(hello.launch or self._slurm_job, self.uid)
+            launch = own_id(hello.launch or self._slurm_job, self.tenant)
             self.awaited_job = job_key(hello.job[:NAME_CHARS_MAX], launch)
-            answer.former_rank = server.handler.former_rank(hello.job, self.uid)
+            answer.former_rank = server.handler.former_rank(hello.job, self.tenant)
         if hello.job and server.timeouts is not None:
             answer.timeouts = server.timeouts(hello.job, self.uid, hello.owner)
             answer.acts = answer.timeouts.acts
         if hello.secrets and server.secrets is not None:
-            secrets = server.secrets(self.uid, hello.job)
+            secrets = server.secrets(self.tenant, hello.job)
             answer.secrets = tuple(secrets or ())
             answer.pending = secrets is None
         self.reply(launcher_messages.encode(answer))
@@ -374,6 +379,7 @@ class Connection:
     def _dispatch(self, message: ClientLine) -> bool:
         """Handle a line after the `hello`; return False if this client may not send it."""
         handler = self._server.handler
+        user = JobUser(self.uid, self.tenant)
         match (self.role, message):
             case ("rank", ClientLine(event=RankEvent() as event)) if self.rank is not None:
                 if event.kind not in RANK_KINDS:
@@ -383,27 +389,27 @@ class Connection:
             case ("launcher", ClientLine(exit=ExitReport() as report)):
                 report = self._checked(report)
                 if self._within_rate(self._limits.launchers):
-                    handler.on_exit_report(report, self.uid)
+                    handler.on_exit_report(report, user)
             case ("launcher", ClientLine(restarted=RestartReport() as restart)):
                 restart = self._checked(restart)
                 if self._within_rate(self._limits.launchers):
-                    handler.on_restart_report(restart, self.uid)
+                    handler.on_restart_report(restart, user)
             case ("launcher", ClientLine(preflight=PreflightReport() as preflight)):
                 if self._within_rate(self._limits.launchers):
-                    handler.on_preflight(preflight, self.uid)
+                    handler.on_preflight(preflight, user)
             case ("launcher", ClientLine(job=JobDescription() as job)):
                 job = self._checked(job)
-                self.job = job_key(job.job, own_id(job.launch or "", self.uid))
+                self.job = job_key(job.job, own_id(job.launch or "", self.tenant))
                 self.resumes = None if job.resumes is msgspec.UNSET else job.resumes
                 if self._within_rate(self._limits.launchers):
-                    handler.on_job_description(job, self.uid)
+                    handler.on_job_description(job, user)
             case _:
                 return False
         return True
 
     def _checked[Message: _AboutJob](self, message: Message) -> Message:
         """Return a message with its job's id. Raises ValueError if it is refused."""
-        launch = id_for_user(message.launch or self._slurm_job, self.uid)
+        launch = id_for_user(message.launch or self._slurm_job, self.tenant)
         job = message.job
         if len(job) > NAME_CHARS_MAX:
             raise ValueError(f"a job's name has at most {NAME_CHARS_MAX} characters")
@@ -428,7 +434,7 @@ class LocalSocketServer:
         node: name of the node.
         acts: whether the site restarts jobs by itself (mode `act`).
         timeouts: returns the site's time-outs for a job of a user, and whether it acts for that.
-        secrets: returns the launchers' secrets for a user and job; None: not known yet.
+        secrets: returns the launchers' secrets for a tenant and job; None: not known yet.
         users: who may connect, as `AllowedUsers` takes them.
         handler: receives the messages.
 
@@ -446,7 +452,7 @@ class LocalSocketServer:
         *,
         acts: bool = False,
         timeouts: Callable[[str, int, JobOwner | None], SiteTimeouts] | None = None,
-        secrets: Callable[[int, str], list[bytes] | None] | None = None,
+        secrets: Callable[[Tenant, str], list[bytes] | None] | None = None,
     ) -> None:
         self.loop = loop
         self.node = node
@@ -461,7 +467,7 @@ class LocalSocketServer:
         self.events_dropped = 0
         self.refused = 0
         self.users = AllowedUsers(users)
-        self._limits: dict[int, UserLimits] = {}
+        self._limits: dict[Tenant, UserLimits] = {}
         self._refusals: list[socket.socket] = []
         self._connections: set[Connection] = set()
         path.unlink(missing_ok=True)
@@ -477,11 +483,11 @@ class LocalSocketServer:
             raise InputError(f"cannot listen: {reason}", file=str(path)) from None
         loop.watch(self._socket, self._accept)
 
-    def limits_of(self, uid: int) -> UserLimits:
+    def limits_of(self, tenant: Tenant) -> UserLimits:
         """Return a user's limits. Of too many, those of users without a connection are dropped."""
         if len(self._limits) > 2 * CONNECTIONS_MAX:
-            self._limits = {client.uid: self._limits[client.uid] for client in self._connections}
-        return self._limits.setdefault(uid, UserLimits())
+            self._limits = {each.tenant: self._limits[each.tenant] for each in self._connections}
+        return self._limits.setdefault(tenant, UserLimits())
 
     def connected(self, role: str) -> int:
         """Return how many clients with that role are connected."""
@@ -593,11 +599,12 @@ class LocalSocketServer:
         if not self.users.admits(channel, *peer[1:]):
             self._refuse(channel, Rejection.of_user(peer[1]))
             return
-        if self._at_limit(peer[1]):
-            reason = f"user {peer[1]} has used its share of {CONNECTIONS_MAX} connections"
+        connection = Connection(self, channel, peer)
+        own = sum(other.tenant == connection.tenant for other in self._connections)
+        if own >= CONNECTIONS_MAX - len(self._connections):  # as many as are free for all others
+            reason = f"user {connection.tenant} has used its share of {CONNECTIONS_MAX} connections"
             self._refuse(channel, Rejection(error=reason))
             return
-        connection = Connection(self, channel, peer)
         if _has_ended(connection.pid):  # its child could deny the mounts and the job that it had
             self._refuse(channel, Rejection(error="the process that connected has ended"))
             return
@@ -612,11 +619,6 @@ class LocalSocketServer:
         self._refusals.append(channel)
         if len(self._refusals) > REFUSALS_MAX:
             self._refusals.pop(0).close()
-
-    def _at_limit(self, uid: int) -> bool:
-        """Return whether a user has as many connections as are free for all others."""
-        own = sum(connection.uid == uid for connection in self._connections)
-        return own >= CONNECTIONS_MAX - len(self._connections)
 
 
 def _decode[Message](line: bytes, kind: type[Message]) -> Message:

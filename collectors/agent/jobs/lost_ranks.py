@@ -210,8 +210,8 @@ def _matching_local_rank(rank: ConnectedRank, slots: list[Slot]) -> ConnectedRan
     They were sent by the other node, which could otherwise have any file written as any user.
     """
     ranks = (slot.rank for slot in slots if rank.launch in ("", slot.rank.launch))
-    known = {(rank.uid, rank.gid, rank.snapshots): rank for rank in ranks}
-    return known.get((rank.uid, rank.gid, rank.snapshots))
+    known = {(rank.tenant, rank.uid, rank.gid, rank.snapshots): rank for rank in ranks}
+    return known.get((rank.tenant, rank.uid, rank.gid, rank.snapshots))
 
 
 def is_lost(slot: Slot) -> bool:

@@ -122,7 +122,7 @@ class StackSampler:
         if first.base is None:
             data["attempt"] = first.attempt
         if first.launch:
-            data |= {"launch": first.launch, "user": first.job_user}
+            data |= {"launch": first.launch, **first.job_user.data()}
         now = self._loop.clock.monotonic()
         self._emit(
             Signal(t=now, kind="stacks", node=self._node, job=first.job, source="agent", data=data)

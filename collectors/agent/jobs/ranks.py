@@ -24,7 +24,7 @@ from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
 from collectors.runtime.types import ChangeFilter, LocalRank
-from outrider.model.job_keys import addresses, job_key, own_id
+from outrider.model.job_keys import JobUser, Tenant, addresses, job_key, own_id
 from outrider.protocol.cells import METRICS, SAVING_COSTS, Command, SideCell, TrainerCell
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.protocol.local_socket.launcher import (
@@ -262,7 +262,7 @@ class MembershipReporter:
             "members": members,
             "synchronous": False,
             "told_by": "rank",
-            "user": user,
+            **user.data(),
         }
         if base is not None:
             data["base"] = base
@@ -284,7 +284,7 @@ class MembershipReporter:
         if uuids:
             gpus: SignalData = {
                 "uuids": uuids,
-                **({"launch": launch, "user": user} if launch else {}),
+                **({"launch": launch, **user.data()} if launch else {}),
             }
             self._emit(
                 Signal(t=now, kind="rank_gpus", node=self._node, job=job, source="agent", data=gpus)
@@ -513,10 +513,10 @@ class RankManager:
         ranks = (slot.rank for slot in self.table if not slot.ended)
         return next((rank.launcher_uid for rank in ranks if rank.pid == pid), None)
 
-    def former_rank(self, job: str, uid: int) -> int | None:
+    def former_rank(self, job: str, tenant: Tenant) -> int | None:
         """Return the first rank of a job's last start here, while its copies are kept."""
         ranks = of_newest_start([slot.rank for slot in self.table if slot.rank.job == job])
-        return min((rank.slot for rank in ranks if uid in (0, rank.uid)), default=None)
+        return min((rank.slot for rank in ranks if tenant in (0, rank.tenant)), default=None)
 
     def on_rank_hello(self, rank: ConnectedRank, connection: Connection) -> None:
         """Assign memory files to a rank and pass it their descriptors."""
@@ -605,14 +605,14 @@ class RankManager:
         else:
             self._emit(signal)
 
-    def on_exit_report(self, report: ExitReport, uid: int) -> None:
+    def on_exit_report(self, report: ExitReport, user: JobUser) -> None:
         """Report an exit with the exit code from the launcher, the parent process."""
         data: SignalData = {
             "attempt": report.attempt,
             "slot": report.slot,
             "pid": report.pid,
             "seen_by": "launcher",
-            "user": uid,
+            **user.data(),
             "launch": report.launch,
         }
         if report.reason:
@@ -625,7 +625,7 @@ class RankManager:
             data["fence"] = report.fence
         self._report_exit(report.job, report.attempt, report.rank, report.pid, report.code, data)
 
-    def on_restart_report(self, report: RestartReport, uid: int) -> None:
+    def on_restart_report(self, report: RestartReport, user: JobUser) -> None:
         """Forward the phases of a job's restart."""
         data = {key: value for key, value in msgspec.to_builtins(report).items() if key != "job"}
         self._emit(
@@ -635,11 +635,11 @@ class RankManager:
                 node=self._node,
                 job=report.job,
                 source="launcher",
-                data=data | {"user": uid},
+                data=data | user.data(),
             )
         )
 
-    def on_preflight(self, report: PreflightReport, uid: int) -> None:
+    def on_preflight(self, report: PreflightReport, user: JobUser) -> None:
         """Forward this node's result in a launcher's test of its nodes."""
         self._emit(
             Signal(
@@ -648,15 +648,15 @@ class RankManager:
                 value=report.result,
                 node=self._node,
                 source="launcher",
-                data={"occasion": "preflight", "user": uid},
+                data={"occasion": "preflight", **user.data()},
                 text=report.reason[:CHECK_OUTPUT_MAX] or None,
             )
         )
 
-    def on_job_description(self, job: JobDescription, uid: int) -> None:
+    def on_job_description(self, job: JobDescription, user: JobUser) -> None:
         """Forward a launcher's description of a job that starts."""
         data = {key: value for key, value in msgspec.to_builtins(job).items() if key != "job"}
-        data["user"] = uid
+        data |= user.data()
         self._emit(
             Signal(
                 t=self._loop.clock.monotonic(),
@@ -754,12 +754,12 @@ class RankManager:
         code: int | None,
         data: SignalData,
     ) -> None:
-        key = (job, data["user"], attempt, rank, pid)
+        key = (job, data["tenant"], attempt, rank, pid)
         known = self._reported_exits
         if key in known and (code is None or known[key] is not None):
             return
         known[key] = code
-        launch = own_id(data.get("launch") or "", data["user"])
+        launch = own_id(data.get("launch") or "", data["tenant"])
         for slot in self.table if code else ():  # the SDK also ends its run at `sys.exit(1)`
             slot.finished &= not slot.rank.is_of(job, launch) or (
                 slot.rank.attempt,
@@ -810,7 +810,7 @@ def _start_and_slot(rank: ConnectedRank) -> SignalData:
 
     The attempt is left out where each node counts its own restarts: then it is not the job's.
     """
-    data: SignalData = {"slot": rank.slot, "user": rank.job_user}
+    data: SignalData = {"slot": rank.slot, **rank.job_user.data()}
     if rank.base is None:
         data["attempt"] = rank.attempt
     if rank.launch:

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from outrider.config.witness import Member
+from outrider.model.job_keys import Tenant
 from outrider.protocol.credentials import AgentCredential, job_secret, launcher_key, unwrap_keys
 from outrider.witness_client import REQUEST_ERRORS, WitnessClient
 
@@ -45,12 +46,12 @@ class LauncherKeys:
         self._asked_t = -math.inf
         self._asking = threading.Thread()
 
-    def secrets(self, uid: int, job: str) -> list[bytes] | None:
-        """Return the secrets of a user's job; None: no witness has answered yet."""
+    def secrets(self, tenant: Tenant, job: str) -> list[bytes] | None:
+        """Return the secrets of a tenant's job; None: no witness has answered yet."""
         if self._keys is None:
             self._ask_after(WANTED_SECONDS)
         keys = self._keys
-        return None if keys is None else [job_secret(key, uid, job) for key in keys]
+        return None if keys is None else [job_secret(key, tenant, job) for key in keys]
 
     def keep_current(self) -> None:
         """Ask the witnesses if that is due: they may have a new key."""

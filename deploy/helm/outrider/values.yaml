@@ -60,6 +60,8 @@ agent:
   users: []
   # Folders on every node that are probed for hanging storage, such as /mnt/checkpoints.
   mounts: []
+  # The kubelet's `podLogsDir`, from which the agent reads the namespace of each pod.
+  podLogs: /var/log/pods
 
 # Namespaces with training jobs. Outrider reads pods only there, and restarts jobs only there.
 # Each gets the claim `outrider-agent`, by which its pods reach their node's agent.

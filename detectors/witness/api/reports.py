@@ -55,7 +55,9 @@ def add_routes(routes: HttpRoutes) -> None:
             made = await asyncio.to_thread(compute)
             watched = await routes.history.period_coverage(period.since, period.until)
         council = read_leader_state((await routes.ledger.leader_state()).council)
-        coverage = routes.coverage.summary(council)
+        coverage = scope.of_coverage(routes.coverage.summary(council))
+        spots = [spot for spot in watched.blind_spots if scope.has_gap(spot.gap)]
+        watched = msgspec.structs.replace(watched, blind_spots=spots)
         notes += [*more, *watched.notes(period.until - period.since)]
         return answer(
             msgspec.structs.replace(made, notes=notes, coverage=coverage, period_coverage=watched)

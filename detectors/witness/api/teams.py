@@ -16,6 +16,7 @@ from outrider.base.errors import InputError
 from outrider.base.system import pod_api
 from outrider.config.security import Team
 from outrider.config.targets import KubernetesTarget
+from outrider.model.coverage import Coverage, Gap
 from outrider.model.job_keys import name_of
 
 log = structlog.get_logger()
@@ -68,6 +69,14 @@ class JobScope:
         """Return whether it may see a job without ranks."""
         return self.is_site or any(job.namespace in team.namespaces for team in self.teams or ())
 
+    def has_gap(self, gap: Gap) -> bool:
+        """Return whether it may see a gap in the coverage."""
+        return not gap.job or self.has_job(name_of(gap.job))
+
+    def of_coverage(self, coverage: Coverage) -> Coverage:
+        """Return the coverage without the gaps of other jobs."""
+        return msgspec.structs.replace(coverage, gaps=tuple(filter(self.has_gap, coverage.gaps)))
+
     def of_status[S: SiteStatus](self, status: S) -> S:
         """Return the site's status without its entries on other jobs."""
         if self.is_site:
@@ -76,6 +85,7 @@ class JobScope:
         return msgspec.structs.replace(
             status,
             jobs=jobs,
+            coverage=status.coverage and self.of_coverage(status.coverage),
             other_jobs=[*filter(self.has_listed, status.other_jobs)],
             training=TrainingTotals.of(jobs.values()),
             open=UNSET if status.open is UNSET else [*filter(self.is_touched_by, status.open)],

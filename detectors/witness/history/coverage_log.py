@@ -105,7 +105,7 @@ def period_coverage(spans: Iterable[CoverageSpan], since: float, until: float) -
     """Sum up the spans between two times. Where spans overlap, the time counts once."""
     recorded = 0.0
     complete = 0.0
-    spots: dict[tuple[tuple[str, ...], str], BlindSpot] = {}
+    spots: dict[tuple[tuple[str, ...], str, str], BlindSpot] = {}
     for span in sorted(spans, key=lambda span: span.begin):
         begin, end = max(span.begin, since), min(span.end, until)
         if end <= begin:
@@ -115,9 +115,9 @@ def period_coverage(spans: Iterable[CoverageSpan], since: float, until: float) -
         complete += (end - begin) * span.is_complete
         for gap in span.blind:
             new = BlindSpot(gap=replace(gap, since=begin), node_hours=0.0)
-            known = spots.get((gap.kinds, gap.reason), new)
+            known = spots.get((gap.kinds, gap.job, gap.reason), new)
             largest = max(known.gap, gap, key=lambda shared: shared.count)
-            spots[gap.kinds, gap.reason] = BlindSpot(
+            spots[gap.kinds, gap.job, gap.reason] = BlindSpot(
                 gap=replace(largest, since=known.gap.since, until=end),
                 node_hours=known.node_hours + gap.count * (end - begin) / 3600,
             )

@@ -135,11 +135,6 @@ class JobAssembler:
         self.capacity = 0
         self._jobs: OrderedDict[str, _Membership] = OrderedDict()
 
-    @property
-    def incomplete(self) -> int:
-        """Number of jobs that lack ranks."""
-        return sum(1 for job in self._jobs.values() if not job.is_complete)
-
     def add(self, signal: Signal) -> Signal | None:
         """Add a node's report: a `job` signal with `data.members`.
 

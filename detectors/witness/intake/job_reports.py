@@ -4,6 +4,7 @@ When a large job is submitted again, hundreds of new nodes ask whether the forme
 them. No I/O.
 """
 
+import math
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ from typing import Any, Final
 from msgspec import Struct, structs
 
 from detectors.witness.intake.job_descriptions import Slots
+from outrider.model.job_keys import JobUser
 from outrider.signals import Signal
 
 _NO_SLOTS: Final = Slots()
@@ -26,7 +28,8 @@ class JobReport(Struct, frozen=True):
         nodes: where it reports that ranks run; empty: it reports only its own ranks.
         attempt: with the restarts that the node counted within `start`.
         world: number of all ranks, if it reports only its own; else 0.
-        user: who runs the ranks; 0: root, or unknown.
+        user: who runs the ranks.
+        since_t: when the node first reported this start; infinite once one of its ranks has ended.
         named_before: `nodes` of its launcher's report of this start, if this one is of its ranks.
     """
 
@@ -35,7 +38,8 @@ class JobReport(Struct, frozen=True):
     nodes: frozenset[str]
     attempt: int
     world: int
-    user: int
+    user: JobUser
+    since_t: float
     named_before: frozenset[str] = frozenset()
 
 
@@ -45,13 +49,13 @@ class StartReports:
 
     Attributes:
         named: the sets of nodes on which they report that ranks run.
-        runs: `world`, `user` and `attempt` of their reports.
+        runs: `world` and `attempt` of their reports.
     """
 
     nodes: Counter[str] = field(default_factory=Counter)
     ranks: Counter[int] = field(default_factory=Counter)
     named: Counter[frozenset[str]] = field(default_factory=Counter)
-    runs: Counter[tuple[int, int, int]] = field(default_factory=Counter)
+    runs: Counter[tuple[int, int]] = field(default_factory=Counter)
 
 
 class ReportTotals:
@@ -73,7 +77,7 @@ class ReportTotals:
         _count(same.nodes, [node], change)
         _count(same.ranks, report.ranks, change)
         _count(same.named, [report.nodes or report.named_before], change)
-        _count(same.runs, [(report.world, report.user, report.attempt)], change)
+        _count(same.runs, [(report.world, report.attempt)], change)
         if not same.nodes:
             del self._starts[report.start]
 
@@ -113,7 +117,7 @@ class JobReports:
         """Return a node's report."""
         return self._reports.get(node)
 
-    def user(self) -> int | None:
+    def user(self) -> JobUser | None:
         """Return whose job the nodes report; None: there is no report."""
         return next((report.user for report in self._reports.values()), None)
 
@@ -121,12 +125,20 @@ class JobReports:
         """Keep the content of a node's `job` signal, and return it."""
         report = _read_report(node, signal, next(reversed(self._reports.values()), None))
         last = self.remove(node)
-        if not report.nodes and last is not None and last.start == report.start:
-            report = structs.replace(report, named_before=last.nodes or last.named_before)
+        if last is not None and last.start == report.start:
+            named = frozenset() if report.nodes else last.nodes or last.named_before
+            report = structs.replace(
+                report, named_before=named, since_t=min(last.since_t, signal.t)
+            )
         self._reports[node] = report
         if self._totals is not None:
             self._totals.count(node, report, 1)
         return report
+
+    def note_exit(self, node: str) -> None:
+        """Note that a rank of a node has ended. If others go on, the node reports them again."""
+        if node in self._reports:
+            self._reports[node] = structs.replace(self._reports[node], since_t=math.inf)
 
     def remove(self, node: str) -> JobReport | None:
         """Forget a node's report, and return it."""
@@ -178,7 +190,8 @@ def _read_report(node: str, signal: Signal, before: JobReport | None) -> JobRepo
         nodes,
         attempt=_integer(signal.value),
         world=_integer(data.get("world")) if members else 0,
-        user=_integer(data.get("user")),
+        user=JobUser.of(data) or JobUser(0),
+        since_t=signal.t,
     )
 
 

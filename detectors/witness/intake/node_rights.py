@@ -11,7 +11,7 @@ other nodes counts only where they agree:
 - A description that places ranks on other nodes waits until those nodes report the job, too.
 
 An honest agent passes on what its users report, and cannot determine who owns a job on other nodes.
-So the job of a user whose name and id another user's job already has gets an id of its own, and
+So the job of a tenant whose name and id another's job already has gets an id of its own, and
 both are watched. Only this rule also holds for agents with the token that all nodes share.
 
 No I/O; time is an argument.
@@ -28,8 +28,18 @@ from msgspec import structs
 from detectors.witness.intake.job_descriptions import Slots
 from detectors.witness.intake.job_membership import typed_job
 from detectors.witness.intake.job_reports import JobReport, JobReports, StartReports
+from outrider.model.coverage import Gap
 from outrider.model.fleet import Job
-from outrider.model.job_keys import given_id, id_of, is_unguessable, job_key, name_of, own_id
+from outrider.model.job_keys import (
+    JobUser,
+    Tenant,
+    given_id,
+    id_of,
+    job_id_of,
+    job_key,
+    name_of,
+    own_id,
+)
 from outrider.signals import Signal, reported_key
 
 #: Kinds that witnesses and operators produce, never agents.
@@ -58,9 +68,16 @@ JOBS_OF_NODE_MAX: Final = 64
 JOBS_MAX: Final = 10_000
 #: A job counts for its node while it runs, and at least this long after a report, seconds.
 JOB_COUNTS_SECONDS: Final = 60.0
+#: A node's ranks that are in no watched job for this long are a blind spot, seconds.
+UNWATCHED_SECONDS: Final = 120.0
 #: If more nodes wait for a job, a report that changes nothing leaves them to the next tick.
 RETRIED_AT_ONCE_MAX: Final = 64
 
+_INCOMPLETE: Final = "its other ranks have not started, or run where no agent reports them"
+_OF_TWO_USERS: Final = (
+    "ranks are missing, and another user runs a job of this name: if that is the same job, "
+    "use one account or namespace on all nodes, or on hosts a UUID in OUTRIDER_LAUNCH"
+)
 _NO_REPORTS: Final = JobReports()
 #: Kinds that are reported only once, and show that a rank has ended.
 _RANK_ENDS: Final = frozenset({"process_exit", "rank_error"})
@@ -99,7 +116,7 @@ class NodeRights:
         jobs: Mapping[str, Job],
         is_silent: Callable[[str], bool],
         is_over: Callable[[str], bool],
-        user_of: Callable[[str], int | None] = lambda job: None,
+        user_of: Callable[[str], JobUser | None] = lambda job: None,
         key_of: Callable[[Signal], str] = reported_key,
     ) -> None:
         self._key_of = key_of
@@ -129,6 +146,8 @@ class NodeRights:
             node: whose credential the sender has; None: one that is not bound to a node.
         """
         signal = self._with_own_id(signal)
+        if signal.kind == "process_exit" and (reports := self._reports.get(self._key_of(signal))):
+            reports.note_exit(node or signal.node or "")
         if node is None:
             if signal.kind == "job" and signal.node is not None and signal.job is not None:
                 self._note(signal.node, signal, now)
@@ -153,7 +172,8 @@ class NodeRights:
         shared = structs.replace(summary, data=summary.data["same"])
         key = self._key_of(shared)
         job = self._jobs.get(key)
-        if job is None or "user" in summary.data["each"] or self._with_own_id(shared) is not shared:
+        has_users = "user" in summary.data["each"] or "tenant" in summary.data["each"]
+        if job is None or has_users or self._with_own_id(shared) is not shared:
             return False
         if node is None:
             return True
@@ -168,7 +188,7 @@ class NodeRights:
         report = typed_job(signal)
         if report is None:
             self.refused["malformed_job"] += 1
-        elif not self._make_room(node, job, report.data.get("user") or 0, now):
+        elif not self._make_room(node, job, (JobUser.of(report.data) or JobUser()).key, now):
             self.refused["too_many_jobs"] += 1
         else:
             new = self._note(node, report, now)
@@ -224,6 +244,26 @@ class NodeRights:
             if known.job == job and 0 <= rank < len(known.slots)
         )
 
+    def unwatched(self, now: float) -> dict[str, tuple[Gap, ...]]:
+        """Return node -> a gap for each job that has long had ranks there and is not watched."""
+        stray: dict[str, list[str]] = {}
+        for key, reports in self._reports.items():
+            watched = frozenset() if self._is_split(key) else self._members(key)
+            attempt = self._jobs[key].attempt if key in self._jobs else 0
+            for node in set(reports) - watched:
+                report = reports.get(node)
+                is_recent = now - self._reported_by[node][key] < REPORT_SECONDS
+                runs = report and report.ranks and report.attempt >= attempt and is_recent
+                if report and runs and now - report.since_t >= UNWATCHED_SECONDS:
+                    stray.setdefault(key, []).append(node)
+        namesakes = Counter(map(_as_given, self._reports if stray else ()))
+        gaps: dict[str, tuple[Gap, ...]] = {}
+        for key, nodes in stray.items():
+            reason = _OF_TWO_USERS if namesakes[_as_given(key)] > 1 else _INCOMPLETE
+            for node in nodes:
+                gaps[node] = (*gaps.get(node, ()), Gap(kinds=("jobs",), job=key, reason=reason))
+        return gaps
+
     # --- two users with one key ---
 
     def _with_own_id(self, signal: Signal) -> Signal:
@@ -233,18 +273,24 @@ class NodeRights:
         sent = str(signal.data.get("launch") or "")
         launch = given_id(sent)  # only witnesses add a user
         plain = signal if launch == sent else _with_launch(signal, launch)
-        if is_unguessable(launch) or (user := self._sender_of(plain)) is None:
+        if (user := self._sender_of(plain)) is None:
             return plain
-        own = _own_key(signal.job, launch, user)
+        own = _own_key(signal.job, launch, user.key)
         holder = self._holder(self._key_of(plain))
-        is_free = holder == user or (holder is None and own not in self._reports)
+        is_free = holder.shares_job(user, launch) if holder else own not in self._reports
         if (is_free and own not in self._jobs) or id_of(own) == launch:
             return plain
         return _with_launch(signal, id_of(own))
 
-    def _sender_of(self, signal: Signal) -> int | None:
+    def _is_split(self, key: str) -> bool:
+        """Return whether a node that a job's description lists reports it as another user's."""
+        absent = self._members(key).difference(self._reports[key])
+        others = (other for node in absent for other in self._reported_by.get(node, ()))
+        return any(_as_given(other) == _as_given(key) for other in others)
+
+    def _sender_of(self, signal: Signal) -> JobUser | None:
         """Return the user whose process has caused a signal. Agents of 0.5.0 only report jobs'."""
-        if isinstance(user := signal.data.get("user"), int):
+        if user := JobUser.of(signal.data):
             return user
         node, launch = signal.node or "", signal.data.get("launch")
         if signal.source not in USER_SOURCES or node in self._members(self._key_of(signal)):
@@ -254,10 +300,9 @@ class NodeRights:
                 return self._holder(key)
         return None
 
-    def _holder(self, key: str) -> int | None:
+    def _holder(self, key: str) -> JobUser | None:
         """Return the user whose job has a key; None: it is free."""
-        user = self._user_of(key)
-        return self._reports.get(key, _NO_REPORTS).user() if user is None else user
+        return self._user_of(key) or self._reports.get(key, _NO_REPORTS).user()
 
     # --- what waits ---
 
@@ -343,7 +388,7 @@ class NodeRights:
 
     # --- reports of jobs ---
 
-    def _make_room(self, node: str, job: str, user: int, now: float) -> bool:
+    def _make_room(self, node: str, job: str, user: Tenant, now: float) -> bool:
         """Return whether a node may report a job.
 
         If need be it replaces one that is over, or the newest of the user who has most.
@@ -357,10 +402,10 @@ class NodeRights:
             if key not in self._jobs or self._is_over(key):
                 self._forget(node, key)
                 return True
-        by_user: dict[int, list[str]] = {}
+        by_user: dict[Tenant, list[str]] = {}
         for key in own_reports:
             if (report := self._reports.get(key, _NO_REPORTS).get(node)) is not None:
-                by_user.setdefault(report.user, []).append(key)
+                by_user.setdefault(report.user.key, []).append(key)
         most = max(by_user.values(), key=len, default=[])
         if is_unfair := len(most) > len(by_user.get(user, ())) + 1:
             self._forget(node, most[-1])
@@ -447,12 +492,7 @@ class NodeRights:
             return True
         if not report.ranks or max(report.ranks) >= report.world:
             return False
-        attempts = [
-            attempt
-            for world, user, attempt in same.runs
-            if world == report.world
-            if user == report.user or 0 in (user, report.user) or is_unguessable(id_of(key))
-        ]
+        attempts = [attempt for world, attempt in same.runs if world == report.world]
         if not attempts or any(rank in same.ranks for rank in report.ranks):
             return False
         job = self._jobs[key]
@@ -478,8 +518,12 @@ class NodeRights:
 
 
 @lru_cache(maxsize=256)  # every rank of a job has the same
-def _own_key(name: str, launch: str, user: int) -> str:
+def _own_key(name: str, launch: str, user: Tenant) -> str:
     return job_key(name, own_id(launch, user))
+
+
+def _as_given(key: str) -> str:
+    return job_key(name_of(key), job_id_of(id_of(key)))
 
 
 def _with_launch(signal: Signal, launch: str) -> Signal:

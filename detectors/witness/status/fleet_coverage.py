@@ -40,11 +40,13 @@ class FleetCoverage:
     Attributes:
         store_gaps: returns the gaps of a node without an agent; None: no store stands in for it.
         sensor_gaps: returns the gaps of a node's BMC.
+        job_gaps: returns node -> the gaps of its jobs, at a monotonic time.
     """
 
     def __init__(self, recent: RecentState, clock: Clock) -> None:
         self.store_gaps: Callable[[str], tuple[Gap, ...]] | None = None
         self.sensor_gaps: Callable[[str], tuple[Gap, ...]] = lambda _node: ()
+        self.job_gaps: Callable[[float], dict[str, tuple[Gap, ...]]] = lambda _now: {}
         self.is_heard_by_majority: Callable[[str], bool] = lambda _node: False
         self.maintained: set[str] = set()
         self._recent = recent
@@ -84,9 +86,10 @@ class FleetCoverage:
         now = self._clock.monotonic()
         offset = self._clock.wall() - now
         names = self._gpus if node is None else self._gpus.keys() & {node}
-        sensors = {name: self.sensor_gaps(name) for name in names if name not in excused}
+        jobs = self.job_gaps(now)
+        more = {x: self.sensor_gaps(x) + jobs.get(x, ()) for x in names if x not in excused}
         return summarize(
-            (name, self._gaps(name, excused, now, offset) + sensors.get(name, ())) for name in names
+            (name, self._gaps(name, excused, now, offset) + more.get(name, ())) for name in names
         )
 
     def _gaps(

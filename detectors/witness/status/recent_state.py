@@ -529,7 +529,8 @@ class RecentState:
         if holder is not None and holder.slots:
             has_stopped = bool(holder.exits) or not self.is_running(holder.key)
             is_over = holder.ended == "ended"
-            if not (is_over or (has_stopped and holder.user == history.user)):
+            owners = {(job.user, job.owner.namespace) for job in (holder, history)}
+            if not (is_over or (has_stopped and len(owners) == 1)):
                 return
             holder.job = holder.key
             if holder.key in self._shown_until:

@@ -89,6 +89,7 @@ spec:
             - {name: state, mountPath: /var/lib/outrider}
             - {name: kmsg, mountPath: /dev/kmsg, readOnly: true}
             - {name: sys, mountPath: /sys, readOnly: true}
+            - {name: pods, mountPath: /var/log/pods, readOnly: true}
             {{- range $index, $path := .Values.agent.mounts }}
             - {name: mount-{{ $index }}, mountPath: {{ $path | quote }}, mountPropagation: HostToContainer}
             {{- end }}
@@ -102,6 +103,8 @@ spec:
         - {name: state, hostPath: {path: /var/lib/outrider, type: DirectoryOrCreate}}
         - {name: kmsg, hostPath: {path: /dev/kmsg}}
         - {name: sys, hostPath: {path: /sys, type: Directory}}
+        # The names of its folders give the namespace of each pod.
+        - {name: pods, hostPath: {path: {{ .Values.agent.podLogs | default "/var/log/pods" | quote }}, type: DirectoryOrCreate}}
         {{- range $index, $path := .Values.agent.mounts }}
         - {name: mount-{{ $index }}, hostPath: {path: {{ $path | quote }}, type: Directory}}
         {{- end }}
