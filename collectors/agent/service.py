@@ -37,7 +37,7 @@ from collectors.agent.uplink.spool import CHECK_SECONDS, Spool
 from collectors.agent.uplink.transport import WitnessLink
 from collectors.runtime.discovery import DiscoveredCollectors, make_context
 from collectors.runtime.memory import release_free_memory
-from collectors.runtime.tenants import for_node, for_site
+from collectors.runtime.tenants import for_site, node_tenant, site_tenant
 from collectors.runtime.types import FoundRank, RankUpdate
 from outrider import __version__
 from outrider.base.errors import InputError
@@ -48,7 +48,7 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
 from outrider.config.witness import WitnessSection
 from outrider.metrics import METRICS
-from outrider.model.job_keys import JobUser, Tenant, given_id, is_pod, job_id_of, job_key, own_id
+from outrider.model.job_keys import JobUser, given_id, job_key, own_id
 from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import Order
@@ -246,7 +246,7 @@ class Agent:
             self.ranks,
             acts=config.get(SiteSection).mode == "act",
             timeouts=lambda job, uid, owner: site_timeouts(config, job, uid, owner),
-            secrets=self.launcher_keys.secrets,
+            secrets=lambda tenant, job: self.launcher_keys.secrets(site_tenant(tenant), job),
         )
         self.stacks = StackSampler(self.loop, self.node, self._on_rank_signal)
         self.exposition.sources += [self._families, self.jobs.families]
@@ -380,26 +380,14 @@ class Agent:
             elif self.order_filter.accept(order):
                 self._execute(witness, order.with_listed_ranks())
 
-    def _own_id(self, order: Order, launch: str) -> str:
-        """Return the id that an order's job has on this node (see `JobUser.shares_job`)."""
-        tenants: list[Tenant] = [] if order.tenant is None else [for_node(order.tenant)]
-        if order.tenant is None:  # an agent of 0.5.0 has described it
-            users = (s.rank.job_user for s in self.ranks.table if s.rank.is_of(order.job, launch))
-            tenants += (user.key for user in users if user.uid == order.user)
-        if (
-            order.user is not None
-            and not is_pod(order.tenant)
-            and (job_id_of(launch) or not tenants)
-        ):
-            tenants.append(order.user)
-        ids = [own_id(launch, tenant) for tenant in tenants]
-        held = {slot.rank.job_key for slot in self.ranks.table}
-        keys = ((job_key(order.job or "", own), own) for own in ids)
-        return next((own for key, own in keys if key in held or self._has_process(key)), ids[0])
-
     def _execute(self, witness: str, order: Order) -> None:
-        if order.launch and (order.user, order.tenant) != (None, None):
-            order = msgspec.structs.replace(order, launch=self._own_id(order, order.launch))
+        if order.launch and (user := JobUser(order.user, order.tenant)) != JobUser():
+            if order.tenant is None:  # an agent of 0.5.0 has described the job, maybe of a pod
+                slots = self.ranks.table.of_attempt(order.job, None, 0, order.launch)
+                user = next(
+                    (s.rank.job_user for s in slots if s.rank.job_user.uid == user.uid), user
+                )
+            order = msgspec.structs.replace(order, launch=own_id(order.launch, node_tenant(user)))
         if order.order == "probe":
             self._execute_probe(witness, order)
             return

@@ -13,7 +13,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from collectors.runtime.files import list_folder, read_text
-from outrider.model.job_keys import ACCOUNT, NAMESPACE, Tenant, is_pod, job_id_of, own_id
+from outrider.model.job_keys import (
+    ACCOUNT,
+    NAMESPACE,
+    JobUser,
+    Tenant,
+    is_account,
+    is_pod,
+    job_id_of,
+    own_id,
+)
 from outrider.signals import Signal
 
 POD_LOGS = "/var/log/pods"
@@ -60,9 +69,18 @@ def for_site(signal: Signal) -> Signal:
     return signal
 
 
-def for_node(tenant: Tenant) -> Tenant:
-    """Return what `for_site` has made a tenant from."""
-    return next((uid for uid, account in _accounts().items() if account == tenant), tenant)
+def site_tenant(tenant: Tenant) -> Tenant:
+    """Return a tenant of this node as all nodes name it."""
+    return _accounts().get(tenant, tenant) if isinstance(tenant, int) else tenant
+
+
+def node_tenant(user: JobUser) -> Tenant:
+    """Return the tenant on this node that shares its jobs with a user of any node."""
+    if not is_account(user.tenant):
+        return user.key
+    accounts = _accounts()
+    unnamed = user.key if user.uid is None or user.uid in accounts else user.uid
+    return next((uid for uid, account in accounts.items() if account == user.tenant), unnamed)
 
 
 def _accounts() -> dict[int, str]:

@@ -59,7 +59,14 @@ class JobUser(NamedTuple):
         tenants = (self.tenant, other.tenant)
         if None not in tenants and any(map(is_pod, tenants)):
             return False
-        return self.uid == other.uid or is_unguessable(launch)
+        return is_unguessable(launch) or (
+            self.uid == other.uid and not all(map(is_account, tenants))
+        )
+
+
+def is_account(tenant: object) -> bool:
+    """Return whether a tenant is the name of a local account."""
+    return isinstance(tenant, str) and tenant.startswith(ACCOUNT)
 
 
 def is_pod(tenant: object) -> bool:

@@ -18,7 +18,9 @@ from collectors.agent.base import slots
 from collectors.agent.base.removed_areas import RemovedAreas
 from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot, user_share
 from collectors.agent.collector_reports import CollectorReports
+from collectors.agent.copies.partner_messages import CopyHeader
 from collectors.agent.jobs import local_socket
+from collectors.agent.jobs.lost_ranks import _matching_local_rank
 from collectors.agent.supervisor import CollectorState
 from collectors.processes import RANKS_MAX, Processes, RankProcess, within_quota
 from collectors.runtime import tenants
@@ -128,6 +130,26 @@ def test_root_in_a_pod_has_a_share_of_memory_and_no_other_copies(tmp_path: Path)
     slot.previous_bytes = 64
     assert slot.has_copies_for(replace(rank, attempt=2, uid=231072))
     assert not slot.has_copies_for(replace(rank, attempt=2, pod_tenant="ns:b"))
+
+
+@pytest.mark.parametrize(
+    ("uid", "sent", "here"),
+    [
+        (1000, "name:alice", 1001),
+        (1000, "name:carol", "name:carol"),
+        (2000, "name:carol", 2000),
+        (1000, None, 1000),
+        (1001, "ns:a", "ns:a"),
+    ],
+)
+def test_a_partner_keeps_and_writes_a_copy_for_its_tenant(tmp_path, monkeypatch, uid, sent, here):
+    (tmp_path / "accounts").write_text("bob:x:1000:1000::/:\nalice:x:1001:1001::/:\n")
+    monkeypatch.setattr(tenants, "ACCOUNTS_FILE", str(tmp_path / "accounts"))
+    rank = ConnectedRank(job="j", slot=0, rank=0, launch=f"user-{uid}", uid=uid, gid=uid)
+    kept = CopyHeader(rank=rank, step=1, streamed=1, digest="", tenant=sent).rank_here()
+    assert kept.job_at_partner == f"j@{here}"
+    of_alice = Slot(tmp_path, replace(rank, launch="user-1001", uid=1001, gid=7), RemovedAreas())
+    assert bool(_matching_local_rank(kept, [of_alice])) == (here == 1001)
 
 
 def test_a_running_rank_of_an_earlier_release_gets_its_namespace(tmp_path: Path, monkeypatch):

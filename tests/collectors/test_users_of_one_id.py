@@ -1,5 +1,6 @@
 """Two users give one name and id on a node: each is heard only about a job of their own."""
 
+import base64
 import contextlib
 import os
 import pwd
@@ -14,6 +15,7 @@ import pytest
 from agent_site import Site
 
 from outrider.protocol import progress_page
+from outrider.protocol.credentials import job_secret, launcher_key
 from testbed.fake_witness import AgentClient
 
 OWNER = 65533
@@ -113,7 +115,7 @@ def test_an_order_reaches_only_the_ranks_of_its_user(node: SharedNode) -> None:
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("launch", "tenant", "user"),
-    [("", "{}", OTHER), ("7", "{}", OTHER), ("7", "name:elsewhere", DAEMON), ("7", None, DAEMON)],
+    [("", "{}", OTHER), ("7", "{}", OTHER), ("7", DAEMON, DAEMON), ("7", None, DAEMON)],
 )
 def test_an_account_is_followed_by_its_name(node: SharedNode, launch, tenant, user) -> None:
     account = f"name:{pwd.getpwuid(DAEMON).pw_name}"
@@ -127,11 +129,21 @@ def test_an_account_is_followed_by_its_name(node: SharedNode, launch, tenant, us
         whose = {
             "launch": data["launch"],
             "user": user,
-            "tenant": tenant and tenant.format(account),
+            "tenant": account if tenant == "{}" else tenant,
         }
         node.witness.order(number=1, id="o", order="stop", job="j", **whose)
         node.witness.wait(lambda _: progress_page.read_command(own, 0))
         assert not progress_page.read_command(other, 0)
+
+
+@as_root
+@pytest.mark.real
+def test_the_secret_of_a_launcher_is_that_of_its_account(node: SharedNode) -> None:
+    answer = node.connect(DAEMON).request({"hello": "launcher", "job": "j", "secrets": True})
+    secret = job_secret(
+        launcher_key(node.witness.keys[0]), f"name:{pwd.getpwuid(DAEMON).pw_name}", "j"
+    )
+    assert answer["secrets"] == [base64.b64encode(secret).decode()]
 
 
 @pytest.mark.slow

@@ -204,8 +204,9 @@ async def test_nobody_speaks_for_a_namespace(site: Site, launch: str, other: Job
 
 
 @pytest.mark.parametrize("launch", ["", "7"])
-async def test_a_job_of_two_users_is_a_blind_spot_until_it_ends(site: Site, launch: str) -> None:
-    users = (ALICE, JobUser(OTHER, "name:bob"))
+@pytest.mark.parametrize("uid", [OTHER, ALICE.uid])
+async def test_a_job_of_two_users_is_a_blind_spot_until_it_ends(site: Site, launch: str, uid: int):
+    users = (ALICE, JobUser(uid, "name:bob"))
     start_as(site, launch, *users)
     assert not blind_spots(site, UNWATCHED_SECONDS - 1)
     gaps = blind_spots(site, 1)

@@ -125,7 +125,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         pid, uid, gid: from the kernel.
-        pod_tenant: the tenant of its pod; empty: it is in none.
+        pod_tenant: the tenant of its pod, or an account that this node lacks; empty: it is `uid`.
         launcher_uid: the user of the `outrider run` that has started it, if that is another.
         start_ticks: when the process started, in clock ticks since boot.
         open_gpus: the device files of GPUs that it had open at its `hello`; None: unknown.

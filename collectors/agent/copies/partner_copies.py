@@ -217,7 +217,7 @@ class CopyReceiver:
             return str(digest) if str(digest).encode() == expected else ""
 
         return header.streamed > 0 and self._store.keep(
-            header.rank, header.step, header.streamed, fill, header.sender
+            header.rank_here(), header.step, header.streamed, fill, header.sender
         )
 
     def _keys_of(self, header: CopyHeader) -> tuple[bytes, ...]:

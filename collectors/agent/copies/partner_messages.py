@@ -24,6 +24,8 @@ from typing import Final
 import msgspec
 
 from collectors.agent.base.slots import ConnectedRank
+from collectors.runtime.tenants import node_tenant
+from outrider.model.job_keys import JobUser
 from outrider.snapshots.digest import SLOW_KIND
 
 NOT_KEPT: Final = b"0"
@@ -44,6 +46,7 @@ class CopyHeader(msgspec.Struct, frozen=True, kw_only=True):
         digest: the kind of the digest that follows the copy.
         length: always 0; an agent of 0.5.0 refuses a header without it.
         sender: name of the node, if it has a credential of its own.
+        tenant: that of the rank, as all nodes name it.
     """
 
     rank: ConnectedRank
@@ -51,7 +54,15 @@ class CopyHeader(msgspec.Struct, frozen=True, kw_only=True):
     streamed: int
     digest: str
     sender: str = ""
+    tenant: int | str | None = None
     length: int = 0
+
+    def rank_here(self) -> ConnectedRank:
+        """Return the rank with the tenant that it has on the receiving node."""
+        tenant = node_tenant(JobUser(self.rank.uid, self.tenant))
+        if isinstance(tenant, int):
+            return msgspec.structs.replace(self.rank, uid=tenant)
+        return msgspec.structs.replace(self.rank, pod_tenant=tenant)
 
 
 class FetchRequest(msgspec.Struct, frozen=True):

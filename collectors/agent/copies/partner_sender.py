@@ -32,6 +32,7 @@ from collectors.agent.copies.partner_messages import (
 )
 from collectors.agent.copies.partner_store import TIDY_SECONDS, CopyStore, pieces
 from collectors.runtime.files import replace_file
+from collectors.runtime.tenants import site_tenant
 from outrider.config.witness import Member
 from outrider.protocol import area
 from outrider.protocol.credentials import NodeCredential
@@ -303,6 +304,7 @@ class CopySender:
             streamed=label.length,
             digest=digest_kind(),
             sender=own.node if own is not None else "",
+            tenant=site_tenant(rank.tenant),
         )
         address, _, partner = route.partner.partition("#")
         began = time.monotonic()

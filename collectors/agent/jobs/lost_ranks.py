@@ -105,7 +105,9 @@ class LostRankWriter:
                 and rank.rank not in order.ranks
                 and (local := _matching_local_rank(rank, slots))
             ):
-                limited = msgspec.structs.replace(rank, shared_folders=local.shared_folders)
+                limited = msgspec.structs.replace(
+                    rank, shared_folders=local.shared_folders, uid=local.uid, gid=local.gid
+                )
                 tasks.append((limited, copy, OWN_NODE_SECONDS))
         own = self._write_lost(opened)
         return own + sum(self._start(rank, copy, after, order) for rank, copy, after in tasks)
@@ -205,13 +207,14 @@ class LostRankWriter:
 
 
 def _matching_local_rank(rank: ConnectedRank, slots: list[Slot]) -> ConnectedRank | None:
-    """Return a rank of this node with the submission, user and folder of one on another node.
+    """Return a rank of this node with the submission, tenant and folder of one on another node.
 
     They were sent by the other node, which could otherwise have any file written as any user.
     """
-    ranks = (slot.rank for slot in slots if rank.launch in ("", slot.rank.launch))
-    known = {(rank.tenant, rank.uid, rank.gid, rank.snapshots): rank for rank in ranks}
-    return known.get((rank.tenant, rank.uid, rank.gid, rank.snapshots))
+    ranks = (slot.rank for slot in slots)
+    ranks = (own for own in ranks if rank.launch in ("", own.launch) or rank.job_id == own.job_id)
+    known = {(rank.tenant, rank.snapshots): rank for rank in ranks}
+    return known.get((rank.tenant, rank.snapshots))
 
 
 def is_lost(slot: Slot) -> bool:
