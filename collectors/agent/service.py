@@ -37,16 +37,18 @@ from collectors.agent.uplink.spool import CHECK_SECONDS, Spool
 from collectors.agent.uplink.transport import WitnessLink
 from collectors.runtime.discovery import DiscoveredCollectors, make_context
 from collectors.runtime.memory import release_free_memory
+from collectors.runtime.tenants import for_site, node_tenant, site_tenant
 from collectors.runtime.types import FoundRank, RankUpdate
 from outrider import __version__
 from outrider.base.errors import InputError
+from outrider.base.rank_environment import is_user_id
 from outrider.config.agent import AgentSection
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
 from outrider.config.witness import WitnessSection
 from outrider.metrics import METRICS
-from outrider.model.job_keys import given_id, job_key, own_id
+from outrider.model.job_keys import JobUser, given_id, job_key, own_id
 from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import Order
@@ -244,7 +246,7 @@ class Agent:
             self.ranks,
             acts=config.get(SiteSection).mode == "act",
             timeouts=lambda job, uid, owner: site_timeouts(config, job, uid, owner),
-            secrets=self.launcher_keys.secrets,
+            secrets=lambda tenant, job: self.launcher_keys.secrets(site_tenant(tenant), job),
         )
         self.stacks = StackSampler(self.loop, self.node, self._on_rank_signal)
         self.exposition.sources += [self._families, self.jobs.families]
@@ -326,9 +328,12 @@ class Agent:
 
     def _on_collector_signal(self, signal: Signal) -> None:
         launch = str(signal.data.get("launch"))  # collectors have ids with the user
-        user = launch.rpartition("user-")[2]
-        if user.isdecimal() and "user" not in signal.data and own_id(launch, int(user)) == launch:
-            data = signal.data | {"launch": given_id(launch), "user": int(user)}
+        own = launch.rpartition(".")[2]
+        if is_user_id(own) and "tenant" not in signal.data:
+            tenant = own.removeprefix("user-")
+            uid = int(tenant) if tenant.isdecimal() else None
+            user = JobUser(uid, tenant if uid is None else uid)
+            data = signal.data | {"launch": given_id(launch), **user.data()}
             signal = msgspec.structs.replace(signal, data=data)
         self._send(signal)
 
@@ -338,7 +343,7 @@ class Agent:
         self.jobs.observe(signal)
 
     def _send(self, signal: Signal) -> None:
-        self.outgoing.add(self._secrets.redacted(signal))
+        self.outgoing.add(for_site(self._secrets.redacted(signal)))
 
     def _update_collectors(self, suspected_job: str | None = None, *, stalled: bool = True) -> None:
         self.supervisor.notify(
@@ -376,8 +381,13 @@ class Agent:
                 self._execute(witness, order.with_listed_ranks())
 
     def _execute(self, witness: str, order: Order) -> None:
-        if order.launch and order.user is not None:
-            order = msgspec.structs.replace(order, launch=own_id(order.launch, order.user))
+        if order.launch and (user := JobUser(order.user, order.tenant)) != JobUser():
+            if order.tenant is None:  # an agent of 0.5.0 has described the job, maybe of a pod
+                slots = self.ranks.table.of_attempt(order.job, None, 0, order.launch)
+                user = next(
+                    (s.rank.job_user for s in slots if s.rank.job_user.uid == user.uid), user
+                )
+            order = msgspec.structs.replace(order, launch=own_id(order.launch, node_tenant(user)))
         if order.order == "probe":
             self._execute_probe(witness, order)
             return

@@ -1,7 +1,9 @@
 """Two users give one name and id on a node: each is heard only about a job of their own."""
 
+import base64
 import contextlib
 import os
+import pwd
 import signal
 import subprocess
 import sys
@@ -13,10 +15,12 @@ import pytest
 from agent_site import Site
 
 from outrider.protocol import progress_page
+from outrider.protocol.credentials import job_secret, launcher_key
 from testbed.fake_witness import AgentClient
 
 OWNER = 65533
 OTHER = 65534
+DAEMON = 1
 JOB = {"job": "j", "launch": "7"}
 EXIT = {"exit": {**JOB, "attempt": 1, "rank": 0, "code": 1}}
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as two other users")
@@ -76,7 +80,9 @@ class SharedNode:
 
 @pytest.fixture
 def node(make_site: Callable[..., Site]) -> Iterator[SharedNode]:
-    site = make_site(1, f"users = [{OWNER}, {OTHER}]\ncollectors = {{ processes = true }}")
+    site = make_site(
+        1, f"users = [{OWNER}, {OTHER}, {DAEMON}]\ncollectors = {{ processes = true }}"
+    )
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name, contextlib.ExitStack() as resources:
         os.chmod(name, 0o755)
         yield SharedNode(site, name, resources)
@@ -103,6 +109,41 @@ def test_an_order_reaches_only_the_ranks_of_its_user(node: SharedNode) -> None:
         node.witness.order(number=1, id="o", order="stop", user=OTHER, **JOB)
         node.witness.wait(lambda _: progress_page.read_command(other, 0))
         assert not progress_page.read_command(own, 0)
+
+
+@as_root
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("launch", "tenant", "user"),
+    [("", "{}", OTHER), ("7", "{}", OTHER), ("7", DAEMON, DAEMON), ("7", None, DAEMON)],
+)
+def test_an_account_is_followed_by_its_name(node: SharedNode, launch, tenant, user) -> None:
+    account = f"name:{pwd.getpwuid(DAEMON).pw_name}"
+    hello = {"hello": "rank", "job": "j", "launch": launch, "slot": 0, "rank": 0, "world": 2}
+    answers = [node.connect(uid).request(hello) for uid in (DAEMON, OTHER)]
+    data = node.witness.first("job", job="j").data
+    assert (data["user"], data["tenant"]) == (DAEMON, account)
+    assert data["launch"] == (launch or f"user-{account}")
+    own, other = (progress_page.open_progress_page(answer["progress"]) for answer in answers)
+    with own, other:
+        whose = {
+            "launch": data["launch"],
+            "user": user,
+            "tenant": account if tenant == "{}" else tenant,
+        }
+        node.witness.order(number=1, id="o", order="stop", job="j", **whose)
+        node.witness.wait(lambda _: progress_page.read_command(own, 0))
+        assert not progress_page.read_command(other, 0)
+
+
+@as_root
+@pytest.mark.real
+def test_the_secret_of_a_launcher_is_that_of_its_account(node: SharedNode) -> None:
+    answer = node.connect(DAEMON).request({"hello": "launcher", "job": "j", "secrets": True})
+    secret = job_secret(
+        launcher_key(node.witness.keys[0]), f"name:{pwd.getpwuid(DAEMON).pw_name}", "j"
+    )
+    assert answer["secrets"] == [base64.b64encode(secret).decode()]
 
 
 @pytest.mark.slow
