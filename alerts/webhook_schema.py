@@ -50,6 +50,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     - `checked`: spares of a restart that the site tests while they wait, so that they need no check
       now. `needs_check`: a repaired node must pass that test before its release.
     - `only_if_running`: do not restart the job if it has ended: a successor may have started.
+    - `outside_pods`: the job's `user` is an ordinary one of a host, who can claim any `namespace`.
     - `end_first`: no fence stops the job's ranks. Start it only when you know that all have ended.
     - `fence`: only grows. Drop a message with a lower fence than the highest one seen for the
       same job or node.
@@ -85,6 +86,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     needs_check: bool = False
     only_if_running: bool = False
     end_first: bool = False
+    outside_pods: bool = False
 
     def suspects(self) -> set[str]:
         """Return the nodes that the job should run on only if it gets no others."""

@@ -952,6 +952,7 @@ class JobPayload(Payload):
         epoch: how often the submission has begun to count its attempts again. A witness adds it.
         over: whether the job has ended.
         user: number of the user that it runs as; the agent has it from the kernel.
+        tenant: whose job it is (`JobUser`); agents of 0.5.0 report none.
         nodes_min: with how few nodes its launchers can continue; 0: it needs all.
         requests_nodes: its launchers ask the scheduler for a node in place of one that they lose.
         fast_start: the attempt uses standbys or received caches on the reporting node.
@@ -970,6 +971,7 @@ class JobPayload(Payload):
     epoch: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] | None = None
     over: Flag = None
     user: int | None = None
+    tenant: int | str | None = None
     owner: JobOwner | None = None
     nodes_min: int = 0
     requests_nodes: bool = False

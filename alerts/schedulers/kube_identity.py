@@ -31,15 +31,20 @@ def has_launch(pod: JsonObject, launch: str | None) -> bool:
     return bool(given) and json.dumps(given) in json.dumps([pod["metadata"], pod["spec"]])
 
 
-def may_be_of_user(pods: Sequence[JsonObject], user: int | None) -> bool:
-    """Return False if all containers declare another `runAsUser`, and none of them root."""
+def may_be_of_user(pods: Sequence[JsonObject], order: Data) -> bool:
+    """Return False if all containers declare another `runAsUser` than an order, and none root.
+
+    Ranks that were found outside any pod count only for pods that declare their user.
+    """
     declared = {
         ((spec.get("securityContext") or {}) | (part.get("securityContext") or {})).get("runAsUser")
         for spec in (pod["spec"] for pod in pods)
         if spec.get("hostUsers", True)  # else the kernel has another id than the declared one
         for part in spec.get("containers") or [{}]
     }
-    return not user or not declared or not declared.isdisjoint((None, 0, user))
+    if order.outside_pods and pods:
+        return order.user in declared
+    return not order.user or not declared or not declared.isdisjoint((None, 0, order.user))
 
 
 def are_of_another_launch(pods: Sequence[JsonObject], launch: str | None) -> bool:

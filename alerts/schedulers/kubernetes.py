@@ -318,10 +318,10 @@ class KubernetesScheduler(KubeNodes):
             )
             raise SchedulerError(reason, "no_such_job", again=False)
         labelled = await self._pods(job, order.launch, self._namespaces_of(order))
-        own = {name: pods for name, pods in labelled.items() if may_be_of_user(pods, order.user)}
+        own = {name: pods for name, pods in labelled.items() if may_be_of_user(pods, order)}
         pods = await self._choose_pods(own or labelled, order)
-        if not may_be_of_user(pods, order.user):
-            reason = f"{job} runs as user {order.user}, but the pods with its label do not"
+        if not may_be_of_user(pods, order):
+            reason = f"{job} runs as user {order.user}, which no pod with its label declares"
             raise SchedulerError(reason, "foreign_job", again=False)
         seen = pods or [pod for found in labelled.values() for pod in found if is_live(pod)]
         submitted_again = Done(status="job_over", note=f"{job} was submitted again since")

@@ -642,6 +642,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
         attempt: the attempt to end.
         launch: the submission that it belongs to; None: unknown.
         user: number of the user that the job runs as; None: unknown.
+        outside_pods: that is an ordinary user of a host, who can claim any namespace.
         namespace: of the job in Kubernetes, if it is known.
         replay: the steps that the next attempt runs again, or skips.
         placement: the rest of the decision.
@@ -654,6 +655,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int
     launch: str | None = None
     user: int | None = None
+    outside_pods: bool | msgspec.UnsetType = msgspec.UNSET
     namespace: str | msgspec.UnsetType = msgspec.UNSET
     replace: tuple[Replace, ...] = ()
     resume: Resume = Resume()

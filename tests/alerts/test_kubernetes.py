@@ -912,6 +912,20 @@ async def test_another_users_fault_restarts_no_pods(both) -> None:
     assert (await scheduler.restart(msgspec.structs.replace(RESTART, user=1001))).status == "done"
 
 
+@pytest.mark.parametrize("spec", [{}, {"securityContext": {"runAsUser": 0}}, {"hostUsers": False}])
+async def test_a_login_on_a_node_restarts_only_pods_that_declare_its_user(both, spec) -> None:
+    kube, scheduler = both
+    order = msgspec.structs.replace(RESTART, user=1001, outside_pods=True)
+    for pod in kube.pods.values():
+        pod["spec"] |= spec
+    with pytest.raises(SchedulerError, match="runs as user 1001"):
+        await scheduler.restart(order)
+    assert {method for method, _, _ in kube.requests} == {"GET"}
+    for pod in kube.pods.values():
+        pod["spec"] |= {"securityContext": {"runAsUser": 1001}, "hostUsers": True}
+    assert (await scheduler.restart(order)).status == "done"
+
+
 async def test_a_restart_that_ends_does_not_mark_a_later_order_as_done(both, monkeypatch) -> None:
     """An Xid arrives while the job restarts in place, and the amended order fails once."""
     kube, scheduler = both

@@ -411,6 +411,16 @@ def test_a_job_on_several_nodes_does_not_wait_behind_the_tasks_of_a_sweep():
     assert "large" in agenda.next_pass()
 
 
+@pytest.mark.parametrize(("tenant", "is_login"), [(7, True), ("name:ada", True), ("ns:lab", False)])
+async def test_a_restart_says_whether_its_job_was_found_outside_pods(site, tenant, is_login):
+    site.start = lambda _: site._tell(0, "job", 1, slots=[["n0", 0]], user=7, tenant=tenant)
+    await site.train([0])
+    site.end([0], 1)
+    await site.wait(5, 3.0)
+    (restart,) = (row for row in site.webhooks if row.action == "restart")
+    assert msgspec.json.decode(restart.body)["data"].get("outside_pods", False) == is_login
+
+
 async def test_tasks_that_fail_and_come_back_one_by_one_have_one_notice(site):
     site.name = "scan-{}"
     await site.train(range(12))

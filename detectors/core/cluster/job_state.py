@@ -69,6 +69,8 @@ class JobState:
         self.first_seen_t = NEVER
         #: Number of the user that it runs as; None: unknown.
         self.user: int | None = None
+        #: Whether that is an ordinary user of a host, and not of a pod.
+        self.is_login = False
         self.owner = JobOwner()
         #: Whether only an agent's look at its processes has described it.
         self.is_adopted = False

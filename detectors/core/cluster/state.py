@@ -23,7 +23,7 @@ from detectors.core.cluster.topology import Topology, topology_of
 from detectors.core.cluster.window import NEVER
 from outrider.model.fleet import Fleet, Job, Node
 from outrider.model.fleet_change import FleetChange
-from outrider.model.job_keys import job_key, name_of
+from outrider.model.job_keys import is_pod, job_key, name_of
 from outrider.signals import (
     NUMBER,
     PHASES,
@@ -328,6 +328,9 @@ class ClusterState:
             state.fast_attempt = attempt if payload.fast_start else state.fast_attempt
         if payload.user is not None:
             state.user = payload.user
+            state.is_login = (
+                payload.user != 0 and bool(payload.tenant) and not is_pod(payload.tenant)
+            )
         state.owner = payload.owner or state.owner
         return state
 

@@ -290,6 +290,7 @@ def _restart_target(state: JobState, plan: RestartPlan) -> RestartTarget:
         attempt=state.attempt,
         launch=state.launch or None,
         user=state.user,
+        outside_pods=state.is_login or msgspec.UNSET,
         namespace=state.owner.namespace or msgspec.UNSET,
         replace=plan.replace,
         resume=Resume(rule=plan.rule),
