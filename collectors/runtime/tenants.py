@@ -34,6 +34,8 @@ _FIXED_USERS: Final = ("0", "65534")
 _POD: Final = re.compile(
     r"^(?:(?!/user\.slice/).)*?pod([0-9a-f]{8}(?:[-_][0-9a-f]{4}){3}[-_][0-9a-f]{12})", re.MULTILINE
 )
+#: Under cgroup v2, and under v1.
+_SLURM_JOB: Final = re.compile(r"slurmstepd\.scope/|/slurm[^/\n]*/uid_\d+/")
 
 
 def pod_uid(cgroup: str) -> str:
@@ -50,7 +52,7 @@ def pod_tenant(pid: int, uid: int, proc: Path = Path("/proc")) -> str | None:
     cgroup = read_text(f"{proc}/{pid}/cgroup") or ""
     if not (pod := pod_uid(cgroup)) or pod == pod_uid(read_text(f"{proc}/self/cgroup") or ""):
         return ""
-    user = f":{uid}" if "slurmstepd.scope/" in cgroup else ""
+    user = f":{uid}" if _SLURM_JOB.search(cgroup) else ""
     folders = (name for name in list_folder(POD_LOGS) if name.endswith(f"_{pod}"))
     return next((f"{NAMESPACE}{name.partition('_')[0]}{user}" for name in folders), None)
 

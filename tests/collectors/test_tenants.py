@@ -63,6 +63,8 @@ def send(node: Node, namespace: str, *lines: dict[str, Any]) -> bool:
         (f"0::/kubepods/pod{POD}/77/pod{VICTIM}", "ns:a"),
         (f"0::/kubepods/pod{POD}/77/user.slice/pod{VICTIM}", "ns:a"),
         (f"0::/kubepods/pod{POD}/77/system.slice/slurmstepd.scope/job_4/step_0", "ns:a:5"),
+        (f"5:freezer:/slurm/uid_5/job_4/step_0\n1:name=systemd:/kubepods/pod{POD}/77", "ns:a:5"),
+        (f"5:freezer:/kubepods/pod{POD}/77/slurm_n1/uid_5/job_4/step_0", "ns:a:5"),
         (f"0::/user.slice/user-5.slice/user@5.service/kubepods/pod{VICTIM}", ""),
         (f"0::/kubepods/pod{POD[:-1]}0/77", None),
     ],
