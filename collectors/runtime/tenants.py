@@ -53,8 +53,18 @@ def pod_tenant(pid: int, uid: int, proc: Path = Path("/proc")) -> str | None:
     if not (pod := pod_uid(cgroup)) or pod == pod_uid(read_text(f"{proc}/self/cgroup") or ""):
         return ""
     user = f":{uid}" if _SLURM_JOB.search(cgroup) else ""
-    folders = (name for name in list_folder(POD_LOGS) if name.endswith(f"_{pod}"))
-    return next((f"{NAMESPACE}{name.partition('_')[0]}{user}" for name in folders), None)
+    try:
+        return f"{NAMESPACE}{_namespace_of(pod, POD_LOGS)}{user}"
+    except LookupError:
+        return None
+
+
+@lru_cache(maxsize=1024)  # the folder may be removed while the pod runs
+def _namespace_of(pod: str, logs: str) -> str:
+    for name in list_folder(logs):
+        if name.endswith(f"_{pod}"):
+            return name.partition("_")[0]
+    raise LookupError(pod)
 
 
 def for_site(signal: Signal) -> Signal:

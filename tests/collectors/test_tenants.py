@@ -77,6 +77,17 @@ def test_a_process_cannot_choose_its_namespace(tmp_path: Path, pod_logs, cgroup,
     assert pod_tenant(7, 5, tmp_path) == "", "the agent runs in that pod too"
 
 
+def test_a_pod_keeps_its_namespace_when_its_logs_are_removed(tmp_path: Path, pod_logs) -> None:
+    FakeProc(tmp_path).add(7, cgroup=f"0::/kubepods/pod{POD}/77")
+    logs = pod_logs / f"a_llm-0_{POD}"
+    logs.rmdir()
+    assert pod_tenant(7, 0, tmp_path) is None
+    logs.mkdir()
+    assert pod_tenant(7, 0, tmp_path) == "ns:a"
+    logs.rmdir()
+    assert pod_tenant(7, 0, tmp_path) == "ns:a"
+
+
 @pytest.mark.parametrize("lines", [as_rank, as_launcher])
 def test_each_namespace_has_its_own_job_of_a_name_and_id(node: Node, lines) -> None:
     assert send(node, "a", *lines(launch=POD)) and send(node, "b", *lines(launch=POD))
