@@ -384,9 +384,9 @@ class Agent:
         if order.launch and (user := JobUser(order.user, order.tenant)) != JobUser():
             if order.tenant is None:  # an agent of 0.5.0 has described the job, maybe of a pod
                 slots = self.ranks.table.of_attempt(order.job, None, 0, order.launch)
-                user = next(
-                    (s.rank.job_user for s in slots if s.rank.job_user.uid == user.uid), user
-                )
+                users = [slot.rank.job_user for slot in slots]
+                users += self.server.launcher_users(job_key(order.job or "", order.launch))
+                user = next((found for found in users if found.uid == user.uid), user)
             order = msgspec.structs.replace(order, launch=own_id(order.launch, node_tenant(user)))
         if order.order == "probe":
             self._execute_probe(witness, order)

@@ -75,6 +75,7 @@ class Node:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(local_socket, "slurm_job_of", lambda _: slurm_job)
             connection = Connection(self.server, channel, (os.getpid(), user, user))
+        self.server._connections.add(connection)
         before = self.server.bad_lines
         client.sendall("".join(f"{json.dumps(line)}\n" for line in lines).encode())
         connection.read()

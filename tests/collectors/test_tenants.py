@@ -8,6 +8,7 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -21,12 +22,14 @@ from collectors.agent.collector_reports import CollectorReports
 from collectors.agent.copies.partner_messages import CopyHeader
 from collectors.agent.jobs import local_socket
 from collectors.agent.jobs.lost_ranks import _matching_local_rank
+from collectors.agent.service import Agent
 from collectors.agent.supervisor import CollectorState
 from collectors.processes import RANKS_MAX, Processes, RankProcess, within_quota
 from collectors.runtime import tenants
 from collectors.runtime.pidfd import process_start_ticks
 from collectors.runtime.tenants import for_site, pod_tenant
 from outrider.protocol.credentials import job_secret
+from outrider.protocol.wire import Order
 from outrider.signals import own_key
 
 POD = "1b4e28ba-2fa1-11d2-883f-0016d3cca427"
@@ -178,6 +181,15 @@ def test_a_running_rank_of_an_earlier_release_gets_its_namespace(tmp_path: Path,
     assert slot.rank.tenant == "ns:a"
     slot.remove()
     earlier.remove()
+
+
+@pytest.mark.parametrize(("user", "notified"), [(0, 1), (5, 0)])
+def test_an_order_without_a_tenant_reaches_a_launcher_without_slots(node: Node, user, notified):
+    assert send(node, "a", *as_launcher(launch="7"))
+    agent = Mock(server=node.server, ranks=node.server.handler)
+    order = Order(number=1, id="o", order="restart", job="j", launch="7", user=user)
+    Agent._execute(agent, "w", order)
+    assert agent.log.info.call_args.kwargs["ranks"] == notified
 
 
 def test_found_ranks_have_a_quota_for_each_namespace() -> None:

@@ -497,6 +497,11 @@ class LocalSocketServer:
         """Return whether a launcher of the job with this key is connected."""
         return any(job in (found.job, found.awaited_job) for found in self._connections)
 
+    def launcher_users(self, job: str) -> list[JobUser]:
+        """Return the users of the launchers that an order's key addresses."""
+        launchers = (found for found in self._connections if addresses(job, found.job))
+        return [JobUser(found.uid, found.tenant) for found in launchers]
+
     def launcher_uid(self, pid: int, uid: int) -> int | None:
         """Return the user of the launcher above a process, if that is another than its own.
 
