@@ -163,8 +163,10 @@ def start_as(site: Site, launch: str, *users: JobUser, attempt: int = 1) -> None
         site.send(about("job", f"n{rank + 1}", attempt, members=[[rank, 0]], world=2, **data))
 
 
-def blind_spots(site: Site, after_seconds: float) -> list[SharedGap]:
+def blind_spots(site: Site, after_seconds: float, silent: str = "") -> list[SharedGap]:
     site.witness.clock.advance(after_seconds)
+    for node in {"n1", "n2", "n3"} - {silent}:
+        site.witness.recent_state.heard[node] = site.witness.clock.monotonic()
     return [gap for gap in site.witness.coverage.summary(CouncilView()).gaps if gap.job]
 
 
@@ -233,3 +235,16 @@ async def test_a_job_that_lacks_ranks_is_a_blind_spot_until_they_come(site: Site
     assert gap.job == "llm@7" and "have not started" in gap.reason
     start_as(site, "7", ALICE, ALICE)
     assert not blind_spots(site, 0)
+
+
+async def test_a_job_that_goes_on_without_a_dead_node_is_no_blind_spot(site: Site) -> None:
+    site.start(1000, "n1", "n2", "n3")
+    site.start(1000, "n1", "n2")
+    assert not blind_spots(site, UNWATCHED_SECONDS, silent="n3")
+
+
+async def test_a_job_that_has_got_an_id_leaves_no_blind_spot(site: Site) -> None:
+    site.start(1000, "n1", "n2", launch=None)
+    start_as(site, "", ALICE, ALICE)
+    assert site.jobs().keys() == {"llm@user-name:alice"}
+    assert not blind_spots(site, UNWATCHED_SECONDS)

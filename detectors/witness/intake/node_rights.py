@@ -252,9 +252,13 @@ class NodeRights:
             attempt = self._jobs[key].attempt if key in self._jobs else 0
             for node in set(reports) - watched:
                 report = reports.get(node)
+                if report is None or self._is_silent(node):
+                    continue
+                if key not in self._jobs and report.start[0] != id_of(key):
+                    continue  # the job was known without an id, and now has its own key
                 is_recent = now - self._reported_by[node][key] < REPORT_SECONDS
-                runs = report and report.ranks and report.attempt >= attempt and is_recent
-                if report and runs and now - report.since_t >= UNWATCHED_SECONDS:
+                runs = report.ranks and report.attempt >= attempt and is_recent
+                if runs and now - report.since_t >= UNWATCHED_SECONDS:
                     stray.setdefault(key, []).append(node)
         namesakes = Counter(map(_as_given, self._reports if stray else ()))
         gaps: dict[str, tuple[Gap, ...]] = {}
