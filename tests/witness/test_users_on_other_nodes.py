@@ -248,3 +248,28 @@ async def test_a_job_that_has_got_an_id_leaves_no_blind_spot(site: Site) -> None
     start_as(site, "", ALICE, ALICE)
     assert site.jobs().keys() == {"llm@user-name:alice"}
     assert not blind_spots(site, UNWATCHED_SECONDS)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(JobUser(1000), ALICE), (JobUser(1000, 1000), ALICE), (ALICE, JobUser(1000, 1000))],
+    ids=["agent upgraded", "account added", "account removed"],
+)
+async def test_a_running_job_keeps_its_id_when_its_account_changes(site: Site, before, after):
+    start_as(site, "", before, before)
+    (key,) = site.jobs()
+    start_as(site, "", after, after)
+    for rank, node in enumerate(("n1", "n2")):
+        data = {"launch": own_id("", after.key), **after.data()}
+        site.send(about("process_exit", node, 0, rank, **data))
+    assert site.jobs().keys() == site.keys_of("process_exit") == {key}
+    start_as(site, "", after, after)
+    assert f"llm@{own_id('', after.key)}" in site.jobs(), "the next submission has the new id"
+
+
+@pytest.mark.parametrize("other", [JobUser(OTHER, "name:bob"), JobUser(1000, "ns:a")])
+@pytest.mark.parametrize("order", [1, -1])
+async def test_no_other_tenant_continues_a_job_without_an_id(site: Site, other, order: int):
+    for user in (ALICE, other)[::order]:
+        start_as(site, "", user, user)
+    assert len(site.jobs()) == 2

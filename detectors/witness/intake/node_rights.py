@@ -28,6 +28,7 @@ from msgspec import structs
 from detectors.witness.intake.job_descriptions import Slots
 from detectors.witness.intake.job_membership import typed_job
 from detectors.witness.intake.job_reports import JobReport, JobReports, StartReports
+from outrider.base.rank_environment import is_user_id
 from outrider.model.coverage import Gap
 from outrider.model.fleet import Job
 from outrider.model.job_keys import (
@@ -35,6 +36,7 @@ from outrider.model.job_keys import (
     Tenant,
     given_id,
     id_of,
+    is_pod,
     job_id_of,
     job_key,
     name_of,
@@ -280,11 +282,28 @@ class NodeRights:
         if (user := self._sender_of(plain)) is None:
             return plain
         own = _own_key(signal.job, launch, user.key)
+        if is_user_id(launch) and (former := self._former_id(plain, own, user)):
+            return _with_launch(signal, former)
         holder = self._holder(self._key_of(plain))
         is_free = holder.shares_job(user, launch) if holder else own not in self._reports
         if (is_free and own not in self._jobs) or id_of(own) == launch:
             return plain
         return _with_launch(signal, id_of(own))
+
+    def _former_id(self, signal: Signal, own: str, user: JobUser) -> str:
+        """Return the id that a running job had before its node gave its user ID another name."""
+        node = signal.node or ""
+        reported = self._reported_by.get(node, ())
+        if own in reported or is_pod(user.tenant):
+            return ""
+        for key in reported:
+            if name_of(key) != signal.job or not is_user_id(id_of(key)) or key not in self._jobs:
+                continue
+            report = self._reports.get(key, _NO_REPORTS).get(node)
+            is_same = report and report.user.uid == user.uid and not is_pod(report.user.tenant)
+            if is_same and not (signal.kind == "job" and self._is_over(key)):
+                return id_of(key)
+        return ""
 
     def _is_split(self, key: str) -> bool:
         """Return whether a node that a job's description lists reports it as another user's."""
