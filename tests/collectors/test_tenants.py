@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from test_job_membership import ELASTIC, FakeProc, read_jobs
@@ -213,3 +214,17 @@ def test_a_pod_without_a_known_namespace_is_a_blind_spot(tmp_path: Path, pod_log
     state = CollectorState(Processes, supported=True, success=True, gap=collector.read(101.0).gap)
     status = CollectorReports("n1", {}, print, ())._status(state)
     assert status.state == "broken" and "namespaces are not kept apart" in status.reason
+
+
+@pytest.mark.parametrize(
+    ("launch", "tenant", "is_found"),
+    [
+        ("7f3c2a10-5b1e-4c8d-9a77-0e6f1d2b3c4a", "name:ubuntu", True),
+        ("7f3c2a10-5b1e-4c8d-9a77-0e6f1d2b3c4a", "ns:lab", False),
+        ("4711", "name:ubuntu", False),
+    ],
+)
+def test_a_uuid_lets_a_partner_write_for_an_account_of_another_name(launch, tenant, is_found):
+    own = ConnectedRank(job="llm", slot=0, rank=0, launch=launch, pid=1, uid=1000, gid=1000)
+    lost = msgspec.structs.replace(own, slot=1, rank=1, pod_tenant=tenant)
+    assert (_matching_local_rank(lost, [Mock(rank=own)]) is own) == is_found

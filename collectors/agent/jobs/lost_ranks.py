@@ -25,7 +25,7 @@ from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank, Slot
 from collectors.agent.copies.partner import PartnerCopies
 from outrider.base.system.linux import memory_file, pidfd_open
-from outrider.model.job_keys import addresses, job_key
+from outrider.model.job_keys import addresses, is_pod, is_unguessable, job_key
 from outrider.protocol.area import EACH_STEP
 from outrider.protocol.lost_ranks import WRITER_COMMAND, LostRanks, OrderedSnapshot, WrittenSnapshot
 from outrider.protocol.wire import Order
@@ -213,8 +213,15 @@ def _matching_local_rank(rank: ConnectedRank, slots: list[Slot]) -> ConnectedRan
     """
     ranks = (slot.rank for slot in slots)
     ranks = (own for own in ranks if rank.launch in ("", own.launch) or rank.job_id == own.job_id)
-    known = {(rank.tenant, rank.snapshots): rank for rank in ranks}
-    return known.get((rank.tenant, rank.snapshots))
+    ranks = (own for own in ranks if own.snapshots == rank.snapshots)
+    return next((own for own in reversed(list(ranks)) if _is_of_same_tenant(own, rank)), None)
+
+
+def _is_of_same_tenant(own: ConnectedRank, other: ConnectedRank) -> bool:
+    """Hosts may have two names for the user ID of a job whose id nobody can guess."""
+    is_on_hosts = not (is_pod(own.tenant) or is_pod(other.tenant))
+    is_renamed = is_on_hosts and own.uid == other.uid and is_unguessable(other.launch)
+    return own.tenant == other.tenant or is_renamed
 
 
 def is_lost(slot: Slot) -> bool:
