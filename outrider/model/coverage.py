@@ -144,9 +144,10 @@ def summarize(nodes: Iterable[tuple[str, tuple[Gap, ...]]]) -> Coverage:
     blind_nodes = 0
     by_cause: dict[tuple[object, ...], tuple[list[Gap], dict[str, None]]] = {}
     for gaps, names in alike.items():
-        lasting = [gap for gap in gaps if gap.until is None]
+        own = [gap for gap in gaps if not gap.job]  # any user can cause a job's gap
+        lasting = [gap for gap in own if gap.until is None]
         watched_kinds = KINDS.keys() - {kind for gap in lasting for kind in gap.kinds}
-        blind_kinds = {kind for gap in gaps if gap.is_blind for kind in gap.kinds}
+        blind_kinds = {kind for gap in own if gap.is_blind for kind in gap.kinds}
         watched.update(dict.fromkeys(watched_kinds, len(names)))
         blind.update(dict.fromkeys(blind_kinds, len(names)))
         blind_nodes += len(names) if blind_kinds else 0
@@ -156,7 +157,10 @@ def summarize(nodes: Iterable[tuple[str, tuple[Gap, ...]]]) -> Coverage:
             same, where = by_cause.setdefault(cause, ([], {}))
             same.append(gap)
             where.update(dict.fromkeys(names))
-    causes = sorted(by_cause.values(), key=lambda cause: (not cause[0][0].is_blind, -len(cause[1])))
+    causes = sorted(
+        by_cause.values(),
+        key=lambda cause: (not cause[0][0].is_blind, bool(cause[0][0].job), -len(cause[1])),
+    )
     return Coverage(
         nodes=sum(map(len, alike.values())),
         watched_nodes=watched_nodes,

@@ -167,7 +167,12 @@ def blind_spots(site: Site, after_seconds: float, silent: str = "") -> list[Shar
     site.witness.clock.advance(after_seconds)
     for node in {"n1", "n2", "n3"} - {silent}:
         site.witness.recent_state.heard[node] = site.witness.clock.monotonic()
-    return [gap for gap in site.witness.coverage.summary(CouncilView()).gaps if gap.job]
+    coverage = site.witness.coverage.summary(CouncilView())
+    site.witness.coverage.job_gaps, job_gaps = lambda _: {}, site.witness.coverage.job_gaps
+    without = site.witness.coverage.summary(CouncilView())
+    site.witness.coverage.job_gaps = job_gaps
+    assert (coverage.blind, coverage.watched) == (without.blind, without.watched)
+    return [gap for gap in coverage.gaps if gap.job]
 
 
 @pytest.mark.parametrize(
