@@ -292,6 +292,7 @@ class RankParts:
         except RuntimeError as error:  # the process may not start more threads
             self.watching.sigterm.uninstall()
             warn_once("side", f"this rank is neither watched nor saved: {error}")
+            self.saving.copier.not_saved = self.saving.copier.not_saved or str(error)
             return False
         return True
 

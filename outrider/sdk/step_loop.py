@@ -18,6 +18,7 @@ from outrider.sdk.log import info, warn_for_job, warn_once
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.restore.resume_check import probe_output
 from outrider.sdk.save.periodic import OwnRecord
+from outrider.sdk.state.between_steps import read_changes
 from outrider.sdk.state.optimizers import AttachedOptimizer, has_hooks
 from outrider.sdk.state.rate_scale import scale_rate
 from outrider.sdk.watch.compute_timer import ComputeTimer
@@ -130,8 +131,8 @@ class StepLoop:
             if not self.steps_begun and self._folder is not None:
                 self._folder.dropped_work.first_step_begins()
                 self._folder.resumer.begin_training()
-            if self.steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
-                self._check_for_changes()
+            if self.steps_begun and not self._copier.not_saved:
+                self._loop.guarded(self._check_for_changes)
             self._loop.step_begins()
             if self._publishes:
                 self.publish_state("periodic")
@@ -253,15 +254,25 @@ class StepLoop:
         return OwnRecord(fingerprint, folder.recorder.add) if fingerprint and folder else None
 
     def _check_for_changes(self) -> None:
-        """Find out whether the script has changed the state since the last step's end."""
+        """Record what the script has changed since the last step's end."""
         progress = self._progress
+        step = progress.boundary.step
         stamp = progress.boundary.stamp
-        if stamp is None or not progress.training or progress.boundary.step != progress.finished:
+        if stamp is None or step != progress.finished or self._device.is_capturing():
             return
-        groups = self._state.tensor_groups()
-        why = stamp.why_replaced(groups) or stamp.why_written(groups)
-        if why or (not self._runs_behind and stamp.why_other_values(groups)):
-            self._copier.changes_between_steps = True
+        why = ""
+        # A later copy finds changed parameters by itself, but cannot tell when `extra` changed.
+        has_copy = self._publishes or self._redundancy.step_copier or self._copier.newest(step)
+        if has_copy or self._state.has_averages or self.steps_begun.bit_count() == 1:
+            groups = self._state.tensor_groups()
+            why = stamp.why_replaced(groups) or stamp.why_written(groups, self._state.may_change)
+            stamp.before_optimizer = why
+            why = why or ("" if self._runs_behind else stamp.why_other_values(groups))
+            self._copier.changes_between_steps |= bool(why) and progress.training
+        if self._folder is not None:
+            changes = read_changes(self._state, has_other_changes=bool(why))
+            if any(changes) or self._copier.changes_between_steps:
+                self._loop.add_to_end({"changes": (changes.buffers, changes.sums)})
 
     def _check_for_new_state(self) -> None:
         """Stop saving if the first step has given a module state that no copy would have."""

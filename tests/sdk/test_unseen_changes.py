@@ -1,5 +1,7 @@
 """A copy holds the step that it names, or there is none."""
 
+import contextlib
+
 import pytest
 import torch
 
@@ -70,6 +72,8 @@ CHANGES = {
     "state =": lambda job: job.optimizer.state.update({job.weight: doubled(job.moments)}),
     "state.clear": lambda job: job.optimizer.state.clear(),
     "average": lambda job: setattr(job.average.weight, "data", job.average.weight.data + 1),
+    "average in place": lambda job: job.average.running_mean.add_(1),
+    "shadow in place": lambda job: job.shadow.values[0].add_(1),
     "shadow": lambda job: setattr(job.shadow, "values", [job.shadow.values[0] + 1]),
 }
 
@@ -92,6 +96,19 @@ def test_a_step_is_not_copied_after_a_change_outside_it(job, change):
     assert job.run.copier.newest() is None
     job.step()
     assert job.copy()[0] == 2
+
+
+@pytest.mark.parametrize("is_between", [False, True])
+def test_a_step_is_copied_during_the_next_unless_an_average_has_changed_between(job, is_between):
+    job.step()
+    change = CHANGES["average in place"]
+    if is_between:
+        change(job)
+    with job.run.step():
+        change(job)
+        with pytest.raises(SnapshotError) if is_between else contextlib.nullcontext():
+            job.copy()
+        job.optimizer.step()
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -159,7 +176,7 @@ def test_a_script_that_always_changes_its_state_between_steps_is_saved_and_told(
     with again.run:
         assert again.run.finished == 4 and again.weight.equal(trained)
         again.step()
-    assert any("exact only if what the script changes" in line for line in sdk_log())
+    assert any("repeats any change of its tensors" in line for line in sdk_log())
 
 
 def test_weights_that_were_swapped_for_an_evaluation_only_are_no_doubt(job, tmp_path, sdk_log):
@@ -171,4 +188,4 @@ def test_weights_that_were_swapped_for_an_evaluation_only_are_no_doubt(job, tmp_
     again = Job(tmp_path)
     with again.run:
         again.step()
-    assert not any("what the script changes" in line for line in sdk_log())
+    assert not any("its tensors" in line for line in sdk_log())

@@ -208,6 +208,10 @@ def test_trains_and_restores_sigterm_where_no_thread_can_be_started(attach, sdk_
     run.close()
     assert run.finished == 3
     assert "neither watched nor saved: can't start new thread" in sdk_log()[0]
+    again = attach(model=model, optimizer=optimizer)
+    again.restore()
+    with pytest.raises(RestoreError, match="cannot be saved: can't start new thread"):
+        train(again, model, optimizer)
 
 
 class WithAnEmptyExtraState(torch.nn.Linear):

@@ -36,9 +36,12 @@ def find_own_state(
     in_shard = {name: tensor_bytes(tensor) for name, tensor in tree.get("loop", {}).items()}
     is_own = facts.get("slot", identity.slot) == identity.slot
     own = states.find(saved.step, facts.get("held", {}), facts.get("timeline", 0))
+    recorded = own.get("end")
     own |= in_shard if is_own else {}
     own = own if in_shard and "end" in own else {}
     try:
+        if own and recorded and thaw(recorded).items() >= thaw(own["end"]).items():
+            own["end"] = recorded  # it has grown since the copy was made
         end: StepEndState = (
             thaw((own or in_shard)["end"]) if in_shard else {"epoch": facts["sampler_epoch"]}
         )

@@ -531,7 +531,8 @@ class Resumer:
             end["random"] = generators.capture()
         if generators.reseeds:
             generators.seed_all(saved.step + 1)
-        self._loop.resume(resume, facts)
+        is_own = facts.get("slot") == identity.slot and not saved.is_resharded
+        self._loop.resume(resume, facts, is_own=is_own)
         progress = self._context.progress
         progress.boundary = Boundary(saved.step, resume.position, end["epoch"], small, own)
         progress.finished = saved.step

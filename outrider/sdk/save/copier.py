@@ -97,7 +97,7 @@ class Copier:
         not_saved: why this job's state is not saved; empty: it is.
         each_step_error: why the last copy after a step failed; empty: a later copy has succeeded.
         changes_between_steps: the script was seen to change the state outside a step, and not for
-            an evaluation. A resume skips that change once.
+            an evaluation.
         same_area: while it is held, the area is not replaced. A label describes one area only.
     """
 
@@ -472,7 +472,8 @@ class Copier:
                 groups = self._state.tensor_groups()
             except RuntimeError:  # a dict grew during iteration
                 return False
-            why = stamp.why_replaced(groups, ignored) or stamp.why_written(groups, ignored)
+            free = self._state.may_change if self._progress.in_flight is None else ("extra",)
+            why = stamp.why_replaced(groups, ignored) or stamp.why_written(groups, ignored + free)
         if self._progress.progress_page.motion != motion:
             return False
         if why:

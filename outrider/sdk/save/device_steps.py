@@ -110,7 +110,8 @@ class DeviceSteps:
         values = None
         if (stamp := boundary.stamp) is not None:
             groups = self._state.tensor_groups()
-            stamp.before_optimizer = stamp.why_replaced(groups) or stamp.why_written(groups)
+            why = stamp.why_replaced(groups) or stamp.why_written(groups)
+            stamp.before_optimizer = why or stamp.before_optimizer
             values = None if stamp.before_optimizer else self._reader.read(stamp)
         if values is not None:
             last.left = LeftBehind(boundary, touched, values)

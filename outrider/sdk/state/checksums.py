@@ -29,18 +29,28 @@ def checksums(tensors: Sequence[Any]) -> Any:
     return torch.stack([(piece * weights[: len(piece)]).sum() for piece in pieces])
 
 
+def sum_of_bits(tensors: Sequence[Any]) -> int:
+    """Return a number that does not depend on the tensors' order. It waits for their devices."""
+    sums = [words.sum(dtype=words.dtype) for words in map(_words, tensors)]
+    return sum(map(int, sums))
+
+
+def _words(tensor: Any) -> Any:
+    import torch
+
+    word = {1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32)
+    flat = tensor.detach().resolve_conj().reshape(-1)
+    return (flat if flat.stride(0) == 1 else flat.new_empty(len(flat)).copy_(flat)).view(word)
+
+
 def _folded(tensor: Any) -> Iterator[Any]:
     """Yield a tensor's bits as the sums of a matrix's rows and columns, and the words left over.
 
     Sums that wrap around need no wider copy, and do not depend on the order of their terms.
     """
-    import torch
-
-    word = {1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32)
-    flat = tensor.detach().resolve_conj().reshape(-1)
-    words = (flat if flat.stride(0) == 1 else flat.new_empty(len(flat)).copy_(flat)).view(word)
+    words = _words(tensor)
     count = len(words) - len(words) % _ROW_WORDS
     if count:
         matrix = words[:count].view(-1, _ROW_WORDS)
-        yield from (matrix.sum(axis, dtype=word) for axis in (0, 1))
+        yield from (matrix.sum(axis, dtype=words.dtype) for axis in (0, 1))
     yield words[count:]

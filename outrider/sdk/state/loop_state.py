@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions, plain_order
+from outrider.sdk.state.between_steps import read_sums, set_buffers
 from outrider.sdk.state.counted_passes import CountedPasses, IteratorPasses
 from outrider.sdk.state.derived_epoch import DerivedEpoch, unknown_epoch
 from outrider.sdk.state.epoch_counters import EpochCounters
@@ -41,6 +42,7 @@ _EMPTY_EPOCHS: Final = (
     "the loop began with an earlier epoch than was saved: those epochs ran without batches; "
     "`for epoch in run.epochs(N)` begins with the saved one"
 )
+_AFTER_STEP: Final = "after the saved step. Move that change into `run.step()`"
 _UNCHANGED: Final = {at: freeze((at, {}, {})) for at in MOMENTS}
 
 
@@ -61,6 +63,7 @@ class StepEndState(TypedDict, total=False):
         unattached: see `UnsavedState`.
         drawn: the script's own generators that have changed before each `next` so far.
         clears_moments: it was seen to empty an optimizer's state between two steps.
+        changes: see `between_steps.Changes`; it is added as the next step begins.
     """
 
     random: RandomState
@@ -83,6 +86,7 @@ class StepEndState(TypedDict, total=False):
     unattached: dict[str, str]
     drawn: list[str]
     clears_moments: bool
+    changes: tuple[dict[str, bytes], dict[str, int]]
 
 
 class Moment(NamedTuple):
@@ -210,6 +214,8 @@ class LoopState:
         self._before_head: SmallValues | None = None
         #: What the restored shard records about its state, until the first step begins.
         self._restored: ShardFacts | None = None
+        #: Of the restored tensors, if the script had changed some after that step.
+        self._restored_sums: dict[str, int] = {}
 
     @property
     def generators(self) -> RandomGenerators:
@@ -341,27 +347,33 @@ class LoopState:
 
     def fetching(self) -> None:
         """Note that the script asks for a batch."""
-        self._count(lambda: self._guarded(self._reach, "fetch"))
+        self._count(lambda: self.guarded(self._reach, "fetch"))
 
     def step_begins(self) -> None:
         """Note that the script begins a step."""
         if self._resume is not None or (self._parts and "next" not in self._parts):
-            self._guarded(self._reach, "step")
+            self.guarded(self._reach, "step")
         if self._restored is not None:
-            self._guarded(self._report_open_conditions, self._restored)
+            self.guarded(self._report_open_conditions, self._restored)
             self._restored = None
         had = self._optimizers_with_state
         if had and self._parts and self._state.optimizers_with_state() < had:
-            self._clears_moments = self._end["clears_moments"] = True
-            self._parts["end"] = freeze_plain(self._end)
-            self.keep(self._proof)
+            self._clears_moments = True
+            self.add_to_end({"clears_moments": True})
         self._is_back = True
         self._parts = None
+
+    def add_to_end(self, facts: StepEndState) -> None:
+        """Add to the record of the last step what is known only as the next one begins."""
+        if self._parts is not None:
+            self._end |= facts
+            self._parts["end"] = freeze_plain(self._end)
+            self.keep(self._proof)
 
     def run_finishes(self) -> None:
         """Note that the run ends, if the script's code after the last step changed nothing."""
         if self._resume is None and self._parts is not None:
-            self._guarded(self._record_close, self._parts)
+            self.guarded(self._record_close, self._parts)
 
     def _record_close(self, parts: Parts) -> None:
         now = self._random(), self._state.small.capture()
@@ -376,14 +388,17 @@ class LoopState:
         """Note a new pass; `in_place_of_rest`: the script did not return to the saved one."""
         resume = self._resume
         if resume is None:
-            self._guarded(self._record, "pass", "pass")
+            self.guarded(self._record, "pass", "pass")
         elif in_place_of_rest or (self.framework and not self.repeats_gap):
-            self._guarded(self._go_to_next_pass, resume)
+            self.guarded(self._go_to_next_pass, resume)
 
-    def _guarded(self, function: Callable[..., None], *arguments: Any) -> None:
+    def guarded(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function whose error stops no training, but a resume that it leaves undone."""
         try:
             function(*arguments)
-        except Exception as error:  # monitoring must not stop the training
+        except Exception as error:  # the script's objects may raise anything
+            if self._resume is not None and not self._is_back:
+                self.report_inexact(f"its loop's state could not be set: {error!r}", certain=True)
             warn_once("loop", f"error in monitoring of the loop, training continues: {error!r}")
 
     def _random(self) -> RandomState:
@@ -434,7 +449,7 @@ class LoopState:
         now = self._generators.capture_adopted()
         self._held_back = {kind: state for kind, state in now.items() if kind not in early}
 
-    def resume(self, resume: RestoredLoop, facts: ShardFacts) -> None:
+    def resume(self, resume: RestoredLoop, facts: ShardFacts, *, is_own: bool) -> None:
         """Set the generators as at the end of the restored step, and expect the later moments."""
         end = resume.end
         self._resume = resume
@@ -442,6 +457,8 @@ class LoopState:
         self._is_resharded = resume.is_resharded
         self._has_lost_state = resume.is_resharded or bool(resume.lost)
         self._at_start = end.get("at_start", [])
+        if is_own and (sums := end.get("changes", ({}, {}))[1]):
+            self._restored_sums = read_sums(self._state, sums)
         if resume.position is not None:
             self._saved_index = None if resume.is_resharded else end.get("enumerated")
         self._scheduler_step = self._state.scheduler_step()
@@ -491,7 +508,7 @@ class LoopState:
             self._counted = IteratorPasses(self._state.data, self.undo_empty_epochs)
             self._counted.counters = EpochCounters()
         if self._state.data is None and not (self.framework or self._generators.reseeds):
-            hook = functools.partial(self._guarded, self._plain_pass_begins)
+            hook = functools.partial(self.guarded, self._plain_pass_begins)
             plain_order.before_passes(self._state.given_data, hook)
 
     def note_start(self) -> Moment:
@@ -599,6 +616,10 @@ class LoopState:
             self.report_inexact(f"the loop {ahead} ahead of its step")
 
     def _report_open_conditions(self, facts: ShardFacts) -> None:
+        if self._resume is not None and "changes" in self._resume.end:
+            self._repeat_changes(*self._resume.end["changes"])
+        elif "run" in facts and facts["run"].get("changes_between_steps"):
+            self.report_inexact(f"the script repeats any change of its tensors {_AFTER_STEP}")
         for condition in open_conditions(self._state, facts):
             self.report_inexact(condition)
         if self._should_log and self._has_new_rate():
@@ -607,6 +628,16 @@ class LoopState:
                 "the script has set the learning rate after restore(), but its scheduler may "
                 "overwrite it in its next step. attach(lr_scale=..) changes the rate for good",
             )
+
+    def _repeat_changes(self, buffers: dict[str, bytes], sums: dict[str, int]) -> None:
+        """Set the buffers as the next step had them; check that the script has done the rest."""
+        set_buffers(self._state, buffers)
+        now = read_sums(self._state, sums) if self._restored_sums else {}
+        for name in sorted(name for name in now if now[name] != sums.get(name, now[name])):
+            if now[name] == self._restored_sums.get(name):
+                self.report_inexact(f"it lacks the change of {name} {_AFTER_STEP}", certain=True)
+            else:  # its kernels need not be deterministic
+                self.report_inexact(f"{name} may get other values than it did {_AFTER_STEP}")
 
     def _has_new_rate(self) -> bool:
         """Return whether the rates are none of the recorded ones, while no scheduler has moved."""

@@ -9,7 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from outrider.sdk.log import warn_once
 from outrider.sdk.state.generator_state import GeneratorState, is_generator
-from outrider.snapshots.errors import SnapshotError
+from outrider.sdk.state.run_identity import unless_continued
+from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.shard import StateDict, lay_out
 from outrider.snapshots.value_types import take_apart, with_content
 
@@ -37,17 +38,21 @@ class PlainValues:
     def state_dict(self) -> StateDict:
         """Return the items that can be saved now, also those that were added after `attach`."""
         items = {}
+        lost = {}
         for key, value in _items(self._container).items():
             if key in self._left_out:
                 continue
             if why := _why_not_plain(value):
-                warn_once(f"extra {key!r}", f"`extra[{key!r}]` is not saved any more: {why}")
+                lost["lost"] = f"`extra[{key!r}]` could not be saved: {why}"
+                warn_once(f"extra {key!r}", f"{lost['lost']}. So a restart is refused")
             else:
                 items[key] = value
-        return {"items": items}
+        return {"items": items, **lost}
 
     def load_state_dict(self, saved: StateDict) -> None:
         """Set the saved items. A key that the script has and the snapshot lacks is left alone."""
+        if "lost" in saved and (why := unless_continued(saved["lost"])):
+            raise RestoreError(why)
         container = self._container
         items = {key: item for key, item in saved["items"].items() if key not in self._left_out}
         has_gaps = self._left_out or list(items) != list(range(len(items)))

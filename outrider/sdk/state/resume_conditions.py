@@ -14,11 +14,6 @@ def open_conditions(state: TrainingState, saved: ShardFacts) -> Iterator[str]:
             "training was to go on with the parameters that the script wrote after the saved step; "
             "if it had swapped in an average for an evaluation, the job continues from that average"
         )
-    if "run" in saved and saved["run"].get("changes_between_steps"):
-        yield (
-            "what the script changes in parameters or optimizer between two steps (clipping, a "
-            "target network) runs again: the saved step lacks it. Move it into `run.step()`"
-        )
     if "run" in saved and (frozen := state.frozen_count()) != saved.get("frozen", 0):
         yield (
             f"the script freezes and releases parameters as before: {frozen} have `requires_grad` "

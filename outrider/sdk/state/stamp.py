@@ -67,7 +67,7 @@ class StateStamp:
 
     Attributes:
         layout: equal in two stamps if all tensors and their dicts are the same.
-        before_optimizer: what had been written when the next optimizer began.
+        before_optimizer: what had been written when the next step or its optimizer began.
     """
 
     def __init__(self, groups: Sequence[TensorGroup], *, samples: bool = True) -> None:
@@ -86,8 +86,10 @@ class StateStamp:
                 return f"{_DESCRIPTIONS[group.role]} was replaced"
         return ""
 
-    def why_written(self, groups: Sequence[TensorGroup], ignored: Iterable[Role] = ()) -> str:
-        """Compare the version counters with those of the live tensors."""
+    def why_written(
+        self, groups: Sequence[TensorGroup], ignored: Iterable[Role] = ("extra",)
+    ) -> str:
+        """Compare the version counters. What is in `extra` may change in a forward pass."""
         for group, versions in zip(groups, self._versions, strict=True):
             if group.role not in ignored and not _begins_with(_versions(group), versions):
                 return _written(group.role)
@@ -152,7 +154,7 @@ def _begins_with(now: Sequence[object], before: Sequence[object]) -> bool:
     return now[: len(before)] == before
 
 
-def _plain(tensors: Sequence[Any]) -> Sequence[Any]:
+def plain_tensors(tensors: Sequence[Any]) -> Sequence[Any]:
     """Return the tensors that have the memory: a DTensor's local part, a subclass's inner ones."""
     wrappers = {kind for kind in set(map(type, tensors)) if hasattr(kind, "__tensor_flatten__")}
     if not wrappers:
@@ -165,7 +167,7 @@ def _plain(tensors: Sequence[Any]) -> Sequence[Any]:
             found.append(local)
         else:
             found += [getattr(tensor, key) for key in tensor.__tensor_flatten__()[0]]
-    return _plain(found)
+    return plain_tensors(found)
 
 
 def _addresses(tensors: Sequence[Any]) -> list[int]:
@@ -175,12 +177,11 @@ def _addresses(tensors: Sequence[Any]) -> list[int]:
 
     if set(map(type, tensors)) <= {torch.Tensor, torch.nn.Parameter}:
         return list(map(torch.Tensor.data_ptr, tensors))  # looks the method up only once
-    return [tensor.data_ptr() for tensor in _plain(tensors)]
+    return [tensor.data_ptr() for tensor in plain_tensors(tensors)]
 
 
 def _versions(group: TensorGroup) -> list[int]:
-    """Return the counters of what must not change between steps; an average in `extra` may."""
-    if group.role not in _SAMPLED_MAX:
+    if group.role == "buffers":
         return []
     try:
         return [tensor._version for tensor in group.tensors]
@@ -192,7 +193,7 @@ def _samples(group: TensorGroup) -> Iterator[_Sample]:
     """Yield samples of evenly spaced tensors, from the last: the first is often an embedding."""
     if not (count := _SAMPLED_MAX.get(group.role)) or not group.tensors:
         return
-    for tensor in _plain(group.tensors[:: -len(group.tensors) // count]):
+    for tensor in plain_tensors(group.tensors[:: -len(group.tensors) // count]):
         address = tensor.data_ptr()
         size = min(tensor.nbytes, _SAMPLE_BYTES)
         if not (address and size and tensor.is_contiguous()):

@@ -6,7 +6,7 @@ The random generators belong to it too (`outrider.sdk.state.randomness`).
 import math
 import operator
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import chain
+from itertools import chain, compress
 from typing import Any, Final
 
 from outrider.sdk.log import info
@@ -20,7 +20,7 @@ from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, PLAIN, extra_objec
 from outrider.sdk.state.randomness import SeedSource, megatron_tracker
 from outrider.sdk.state.sharding import is_sharded
 from outrider.sdk.state.small_objects import SmallObjects, SmallValues
-from outrider.sdk.state.stamp import StateStamp, TensorGroup, tensors_in
+from outrider.sdk.state.stamp import Role, StateStamp, TensorGroup, tensors_in
 from outrider.snapshots import replicas
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import Fragment
@@ -95,6 +95,13 @@ class BufferCopies:
                 [self.copies[index] for index in changed], [live[index] for index in changed]
             )
 
+    def differing(self, live: list[Any]) -> list[bool]:
+        """Return for each buffer whether it differs from its copy; empty: none was written."""
+        if [(tensor.data_ptr(), tensor._version) for tensor in live] == self._seen:
+            return []
+        pairs = zip(live, self.copies, strict=False)
+        return [not (is_sharded(x) or x.equal(kept.to(x.device))) for x, kept in pairs]
+
     def _changed(self, index: int, buffer: Any, seen: list[tuple[int, int]]) -> bool:
         # On a device the copy is cheap, and comparing values would make the training wait.
         is_small = buffer.numel() * buffer.element_size() < _LARGE_BYTES
@@ -133,6 +140,7 @@ class TrainingState:
 
     Attributes:
         given_models: the models in their wrappers, such as DDP.
+        may_change: between two steps, so that a copy takes it as it is by then.
         left_out: why values in `extra` are not saved.
         skips_batches: see `attach`.
         transient: the `TransientBuffer`s in `extra`.
@@ -171,6 +179,8 @@ class TrainingState:
             "scaler": _by_name(scaler),
             "extra": extra_objects(extra, self.left_out),
         }
+        # An engine's step ends with its optimizer, so an average can only follow it.
+        self.may_change: tuple[Role, ...] = ("extra",) if self.has_masters else ()
         self._counters = {
             name: PlainAttributes(model, *_ENGINE_COUNTERS)
             for name, model in self.given_models.items()
@@ -446,6 +456,21 @@ class TrainingState:
     def buffer_names(self) -> list[str]:
         """Names, as in a shard, of the models' tensors that are not trained."""
         return [f"model/{name}/{full}" for _, _, full, name in self._buffers]
+
+    def live_buffers(self) -> StateDict:
+        """Return the models' buffers by `buffer_names`."""
+        return {f"model/{name}/{full}": x._buffers[key] for x, key, full, name in self._buffers}
+
+    def changed_buffers(self) -> StateDict:
+        """Return those of them that have changed since the end of the last step."""
+        differing = self._buffer_copies.differing([x._buffers[key] for x, key, *_ in self._buffers])
+        return dict(compress(self.live_buffers().items(), differing)) if differing else {}
+
+    @property
+    def has_averages(self) -> bool:
+        """Whether `extra` has modules or large tensors of the script."""
+        modules = sum(kind == "extra" for kind, _ in self._tensors)
+        return modules > len(self.transient) or any(self._shares_tensors.values())
 
     def buffer_versions(self) -> dict[str, int]:
         """Return a number for each of `buffer_names` that changes whenever its values do."""
