@@ -203,6 +203,30 @@ def test_a_restart_is_refused_if_it_would_lose_a_model_that_changes_rarely(tmp_p
     assert (status, len(steps)) == (0, 4)
 
 
+@pytest.mark.parametrize(
+    ("kind", "order", "is_refused"),
+    [
+        (DataLoader, {"shuffle": True}, True),
+        (DataLoader, {}, False),
+        (StatefulDataLoader, {"sampler": torch.utils.data.RandomSampler(range(9))}, True),
+        (StatefulDataLoader, {"shuffle": True}, False),
+    ],
+)
+def test_a_second_loader_whose_order_would_be_lost_is_refused(tmp_path, kind, order, is_refused):
+    def prepare(s):
+        s.second = kind(range(9), **order)
+        s.options["extra"] = s.second if kind is StatefulDataLoader else None
+
+    def begin(s):
+        s.run.restore()
+        s.rows = iter(s.second)
+
+    train = script(prepare, begin=begin, between=lambda s: next(s.rows))
+    status, steps, lines = attempt(tmp_path, train)
+    assert (status, len(steps)) == ((1, 2) if is_refused else (0, 8)), lines
+    assert any("second loader" in line for line in lines) == (is_refused or kind is DataLoader)
+
+
 def test_a_loop_that_skips_without_saying_so_trains_no_wrong_batch(tmp_path):
     def batches(s):
         return itertools.islice(s.loader, s.run.next_step % 4, None)

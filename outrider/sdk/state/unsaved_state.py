@@ -95,11 +95,11 @@ class UnsavedState:
         #: Such readings and those at the begin of the next step, until they are compared.
         self._gaps: list[tuple[_Reading, _Reading]] = []
 
-    def find(self, *, in_data_sets: bool = True) -> list[ScriptObject]:
+    def find(self) -> list[ScriptObject]:
         """Return the unattached objects that the script has now."""
-        return [found for found in self._search(in_data_sets) if found.kind != "iterator"]
+        return [found for found in self._search() if found.kind != "iterator"]
 
-    def _search(self, in_data_sets: bool) -> list[ScriptObject]:
+    def _search(self, *, in_data_sets: bool = True) -> list[ScriptObject]:
         holders = [*self._generators.loader_generators, *self._generators.adopted.values()]
         saved = [getattr(holder, "generator", None) for holder in holders]
         return unattached_objects(self._state, [*self.covered, *saved], in_data_sets=in_data_sets)
@@ -107,7 +107,7 @@ class UnsavedState:
     def before_restore(self) -> list[Any]:
         """Have the script's generators saved; return its iterators of loaders. On all ranks."""
         try:
-            found = self._search(in_data_sets=True)
+            found = self._search()
         except Exception as error:  # the script's objects may be anything
             info(f"the search for state that is not saved has failed: {error!r}")
             return []
@@ -134,14 +134,25 @@ class UnsavedState:
                 self._check_start()
             elif searches and steps_done == 1:
                 # A stream makes its generator again when it is replayed, and so may such a loop.
-                found = self.find(in_data_sets=False)
-                found = [x for x in found if x.kind != "generator" or not self._state.skips_batches]
+                found = list(filter(self._starts_over, self._search(in_data_sets=False)))
                 self._watched = [*map(self._watch, found), *self._watch_buffers()]
             elif steps_done.bit_count() == 1 or not steps_done % _INTERVAL_STEPS:
                 self._watched = list(filter(_is_unchanged, self._watched))
         except Exception as error:  # the script's objects may be anything
             info(f"the search for state that is not saved has failed: {error!r}")
             self._watched = []
+
+    def _starts_over(self, found: ScriptObject) -> bool:
+        """Return whether neither the SDK nor the script would bring an object to its place."""
+        if found.kind != "iterator":
+            return found.kind != "generator" or not self._state.skips_batches
+        first = getattr(self._state.data, "dataset", None)
+        if first is None or first is found.value._dataset:
+            return False
+        extra = self._state.others["extra"].values()
+        is_attached = any(getattr(x, "_iterator", None) is found.value for x in extra)
+        sampler = _sampler_type(found.value)
+        return not is_attached or ("Random" in sampler and not sampler.startswith("torchdata."))
 
     def _check_gap(self, *, is_training: bool) -> None:
         before, self._at_step_end = self._at_step_end, None
@@ -190,7 +201,9 @@ class UnsavedState:
         read = _reader(found, self._own_values)
         advice = self._advice(found)
         report = partial(self._report, found.name, advice)
-        if found.kind == "object":  # an average, or perhaps only a list of losses
+        if found.kind == "iterator" and "Random" not in _sampler_type(found.value):
+            report = partial(warn_once, advice, advice)  # it may only be for validation
+        elif found.kind == "object":  # an average, or perhaps only a list of losses
             shapes = {getattr(value, "shape", None) for value in self._own_values(found)}
             trained = (x for item in self._state.optimizers.values() for x in item.trained())
             if not all(x.shape in shapes for x in trained if x.requires_grad):
@@ -219,6 +232,11 @@ class UnsavedState:
 
     def _advice(self, found: ScriptObject) -> str:
         name = found.name
+        if found.kind == "iterator":
+            return (
+                f"the second loader of `{name}` starts over after a restart: put it in `extra`, as "
+                "a StatefulDataLoader with `shuffle=True` in place of a random sampler"
+            )
         key = name.rpartition(".")[2].partition("[")[0]
         what: dict[Kind, str] = {
             "module": "the module",
@@ -282,6 +300,8 @@ def _reader(
 
     def read() -> _Reading | None:
         value = reference()
+        if kind == "iterator":
+            return None if value is None else {"batches": value._num_yielded}
         return None if value is None else _sample(own_values(ScriptObject(name, kind, value)))
 
     return read
@@ -315,6 +335,11 @@ def _generator_reader(generator: Any) -> Callable[[], _Reading | None]:
         return {"state": frozen}
 
     return read
+
+
+def _sampler_type(iterator: Any) -> str:
+    kind = type(getattr(iterator._index_sampler, "sampler", iterator._index_sampler))
+    return f"{kind.__module__}.{kind.__name__}"
 
 
 def _position(rng_state: tuple[Any, ...]) -> int:
