@@ -203,6 +203,18 @@ def test_a_restart_is_refused_if_it_would_lose_a_model_that_changes_rarely(tmp_p
     assert (status, len(steps)) == (0, 4)
 
 
+def test_a_restart_is_refused_from_the_first_change_of_a_model_that_is_not_attached(tmp_path):
+    def prepare(s):
+        s.target = copy.deepcopy(s.model)
+
+    def between(s):
+        if s.run.next_step == 5:
+            s.target.load_state_dict(s.model.state_dict())
+
+    steps, lines = killed_at(tmp_path, [5], prepare=prepare, between=between)
+    assert len(steps) == 5 and "`s.target`" in lines[-1]
+
+
 @pytest.mark.parametrize(
     ("kind", "order", "is_refused"),
     [

@@ -360,6 +360,8 @@ class LoopState:
         if had and self._parts and self._state.optimizers_with_state() < had:
             self._clears_moments = True
             self.add_to_end({"clears_moments": True})
+        if self.unattached and "unattached" not in self._end:
+            self.add_to_end({"unattached": self.unattached})
         self._is_back = True
         self._parts = None
 

@@ -32,8 +32,8 @@ from outrider.sdk.state.script_objects import (
 from outrider.sdk.state.tensor_samples import TensorSample, is_readable, numbers_of
 from outrider.sdk.state.training_state import TrainingState
 
-#: Objects are compared after 2, 4, 8, .. steps, and then at this interval.
-_INTERVAL_STEPS: Final = 64
+#: Objects are compared after 2, 4, 8, .. steps, then every so many, and at their first write.
+_INTERVAL: Final = 64
 #: After a later change the job goes on, because nothing is lost yet. Its restart is refused.
 _LAST_REFUSED_STEP: Final = 4
 #: A state that changes in each of so many first gaps between steps does so by the loop's design.
@@ -87,6 +87,8 @@ class UnsavedState:
         self.refusal = ""
         self._steps_done = 0
         self._watched: list[_Watched] = []
+        #: Some of their tensors and counts of writes, until one is written.
+        self._counts: list[tuple[weakref.ref[Any], int]] = []
         #: As of this check; None: not listed yet.
         self._saved: set[int] | None = None
         self._gaps_left = 0 if state.has_masters else _GAPS
@@ -136,11 +138,16 @@ class UnsavedState:
                 # A stream makes its generator again when it is replayed, and so may such a loop.
                 found = list(filter(self._starts_over, self._search(in_data_sets=False)))
                 self._watched = [*map(self._watch, found), *self._watch_buffers()]
-            elif steps_done.bit_count() == 1 or not steps_done % _INTERVAL_STEPS:
+            elif self._is_written() or steps_done.bit_count() == 1 or not steps_done % _INTERVAL:
                 self._watched = list(filter(_is_unchanged, self._watched))
         except Exception as error:  # the script's objects may be anything
             info(f"the search for state that is not saved has failed: {error!r}")
             self._watched = []
+
+    def _is_written(self) -> bool:
+        count = len(self._counts)
+        self._counts = [(x, n) for x, n in self._counts if getattr(x(), "_version", n) == n]
+        return len(self._counts) < count
 
     def _starts_over(self, found: ScriptObject) -> bool:
         """Return whether neither the SDK nor the script would bring an object to its place."""
@@ -199,6 +206,11 @@ class UnsavedState:
 
     def _watch(self, found: ScriptObject) -> _Watched:
         read = _reader(found, self._own_values)
+        self._counts += [
+            (weakref.ref(x), x._version)
+            for x in _spaced(self._own_values(found))
+            if is_readable(x) and not x.is_inference()
+        ]
         advice = self._advice(found)
         report = partial(self._report, found.name, advice)
         if found.kind == "iterator" and "Random" not in _sampler_type(found.value):
@@ -348,5 +360,9 @@ def _position(rng_state: tuple[Any, ...]) -> int:
 
 
 def _sample(values: Sequence[Any]) -> _Reading:
-    chosen = enumerate(values[:: -(-len(values) // _TENSORS_MAX) or 1])
+    chosen = enumerate(_spaced(values))
     return {(at, x.shape): TensorSample(x) for at, x in chosen if is_readable(x)}
+
+
+def _spaced(values: Sequence[Any]) -> Sequence[Any]:
+    return values[:: -(-len(values) // _TENSORS_MAX) or 1]
