@@ -644,7 +644,7 @@ class Launcher:
         if rank is None or rank.code is not None or self._start is None:
             return
         rank.code = code
-        rank.trained = trained or Mark.FIRST_STEP in self._memory.marks(local_rank)
+        rank.trained = trained or self._memory.has_stepped(local_rank)
         self._observe_start()
         # The site would pass a failure on to the scheduler, whose start replaces the checkpoint.
         is_refused = self._memory.checkpoints().evidence == CheckpointEvidence.UNREAD
@@ -666,7 +666,7 @@ class Launcher:
         assert self._start is not None
         attempt = self._start.attempt
         code = rank.code or 0
-        has_stepped = Mark.FIRST_STEP in self._memory.marks(local_rank)
+        has_stepped = self._memory.has_stepped(local_rank)
         self._link.send(
             RankExit(
                 attempt=attempt,

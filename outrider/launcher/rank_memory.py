@@ -113,6 +113,11 @@ class RankMemory:
         """Return the points of its start that a rank of the newest attempt has reached."""
         return read_marks(self._files[local_rank].notes)
 
+    def has_stepped(self, local_rank: int) -> bool:
+        """Return whether a rank has run an optimizer, or finished a step of the SDK without one."""
+        notes = self._files[local_rank].notes
+        return Mark.FIRST_STEP in read_marks(notes) or read_steps(notes) is not None
+
     def steps(self) -> StepRange | None:
         """Return the steps of the newest attempt, if the script resumes: else they count from 0."""
         for files in self._files.values():

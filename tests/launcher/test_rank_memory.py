@@ -226,6 +226,17 @@ def test_second_ctrl_c_kills_a_writer(start: Start) -> None:
     assert end(process)[:2] == (130, "")
 
 
+def test_a_step_without_an_optimizer_is_a_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    memory = RankMemory()
+    monkeypatch.setenv(NOTES_VARIABLE, memory.prepare(0, 0, FIRST)[NOTES_VARIABLE])
+    monkeypatch.setattr(start_times, "_writers", [])
+    start_times.begin_marks(int)
+    assert not memory.has_stepped(0)
+    start_times.note_step(0)
+    assert memory.has_stepped(0)
+    memory.close()
+
+
 def test_steps_count_only_of_a_script_that_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
     memory = RankMemory()
     monkeypatch.setenv(NOTES_VARIABLE, memory.prepare(0, 0, FIRST)[NOTES_VARIABLE])
