@@ -265,7 +265,7 @@ class StepLoop:
         has_copy = self._publishes or self._redundancy.step_copier or self._copier.newest(step)
         if has_copy or self._state.has_averages or self.steps_begun.bit_count() == 1:
             groups = self._state.tensor_groups()
-            why = stamp.why_replaced(groups) or stamp.why_written(groups, self._state.may_change)
+            why = stamp.why_replaced(groups) or stamp.why_written(groups, ignored=())
             stamp.before_optimizer = why
             why = why or ("" if self._runs_behind else stamp.why_other_values(groups))
             self._copier.changes_between_steps |= bool(why) and progress.training

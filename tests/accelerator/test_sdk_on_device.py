@@ -18,6 +18,7 @@ from drills.accelerator.schedule import Schedule
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices.device import CpuDevice, device_of
 from outrider.sdk.restore.collectives import all_reduce_min_max
+from outrider.sdk.state.between_steps import read_changes, read_sums, set_buffers
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.state.unsaved_state import UnsavedState
@@ -246,3 +247,27 @@ def test_ranks_compare_values_on_a_device_that_their_group_has(backend: str) -> 
     with device_of([torch.ones(1, device=THIRD)]).as_current():
         assert all_reduce_min_max(7, world=2) == (7, 7)
     assert control.contexts() == {3}
+
+
+def test_changes_between_steps_are_read_from_the_device_and_wait_only_if_there_are_any() -> None:
+    model = torch.nn.BatchNorm1d(2).to(THIRD)
+    others = dict.fromkeys(("optimizer", "scheduler", "scaler", "data", "sampler"))
+    total = torch.zeros(2, device=THIRD)
+    state = TrainingState(model=model, extra={"total": total}, **others)
+    assert not state.why_not_saved()
+    state.record_step_end()
+    with control.counting_waits() as waits:
+        assert not any(read_changes(state, has_other_changes=False))
+    assert causes(waits) == {}
+    stamp = state.stamp(state.small.capture())
+    total.add_(1)
+    assert not stamp.why_written(state.tensor_groups(), ignored=())
+    sums = read_sums(state)
+    assert list(sums) == ["model/main"], "a sum of losses may be reset between steps"
+    model.running_mean.add_(3)
+    model.weight.data.add_(1)
+    changes = read_changes(state, has_other_changes=True)
+    assert changes.sums.keys() == sums.keys() and changes.sums != sums
+    model.running_mean.zero_()
+    set_buffers(state, changes.buffers)
+    assert model.running_mean.tolist() == [3, 3]

@@ -472,8 +472,8 @@ class Copier:
                 groups = self._state.tensor_groups()
             except RuntimeError:  # a dict grew during iteration
                 return False
-            free = self._state.may_change if self._progress.in_flight is None else ("extra",)
-            why = stamp.why_replaced(groups, ignored) or stamp.why_written(groups, ignored + free)
+            written = ignored if self._progress.in_flight is None else ("extra",)
+            why = stamp.why_replaced(groups, ignored) or stamp.why_written(groups, written)
         if self._progress.progress_page.motion != motion:
             return False
         if why:

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from outrider.sdk.state.checksums import sum_of_bits
 from outrider.sdk.state.frozen import byte_tensor, tensor_bytes
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
-from outrider.sdk.state.stamp import plain_tensors, tensors_in
+from outrider.sdk.state.stamp import are_small, plain_tensors, tensors_in
 from outrider.sdk.state.training_state import TrainingState
 
 #: Of all recorded buffers: half of the room for a step's RNG and loader state.
@@ -37,7 +37,9 @@ def read_sums(state: TrainingState, buffers: Collection[str] = ()) -> dict[str, 
     """Return a sum for each attached object that is not small, and for these buffers."""
     tree = state.trained()
     objects = {(kind, name): part for kind in tree for name, part in tree[kind].items()}
-    objects |= state.large_objects(state.small.capture())
+    for key, part in state.large_objects(state.small.capture()).items():
+        if key in state.listed_tensors or not are_small(tensors_in([part])):
+            objects[key] = part
     parts: dict[str, Any] = {
         f"{kind}/{name}": part
         for (kind, name), part in objects.items()

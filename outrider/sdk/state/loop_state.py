@@ -30,7 +30,7 @@ from outrider.sdk.state.run_identity import CONTINUE_VARIABLE, unless_continued
 from outrider.sdk.state.sample_order import Order
 from outrider.sdk.state.small_objects import SmallValues
 from outrider.sdk.state.training_state import TrainingState, detached
-from outrider.snapshots.errors import RestoreError
+from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import ShardFacts
 from outrider.snapshots.rank_states import Parts, RankStates
 
@@ -353,6 +353,7 @@ class LoopState:
         """Note that the script begins a step."""
         if self._resume is not None or (self._parts and "next" not in self._parts):
             self.guarded(self._reach, "step")
+        self._is_back = True
         if self._restored is not None:
             self.guarded(self._report_open_conditions, self._restored)
             self._restored = None
@@ -362,7 +363,6 @@ class LoopState:
             self.add_to_end({"clears_moments": True})
         if self.unattached and "unattached" not in self._end:
             self.add_to_end({"unattached": self.unattached})
-        self._is_back = True
         self._parts = None
 
     def add_to_end(self, facts: StepEndState) -> None:
@@ -460,7 +460,8 @@ class LoopState:
         self._has_lost_state = resume.is_resharded or bool(resume.lost)
         self._at_start = end.get("at_start", [])
         if is_own and (sums := end.get("changes", ({}, {}))[1]):
-            self._restored_sums = read_sums(self._state, sums)
+            with contextlib.suppress(SnapshotError):  # parameters that are not listed yet
+                self._restored_sums = read_sums(self._state, sums)
         if resume.position is not None:
             self._saved_index = None if resume.is_resharded else end.get("enumerated")
         self._scheduler_step = self._state.scheduler_step()

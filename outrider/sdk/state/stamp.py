@@ -24,6 +24,7 @@ from outrider.snapshots.shard import ShardLayout
 Role = Literal["trained", "moments", "untrained", "extra", "buffers"]
 
 _SAMPLE_BYTES: Final = 1024
+_SMALL_VALUES_MAX: Final = 8192
 #: Tensors that are sampled, by role. On a device each costs one small transfer in every step.
 _SAMPLED_MAX: Final[Mapping[Role, int]] = {"trained": 24, "moments": 4, "untrained": 4}
 _DESCRIPTIONS: Final[Mapping[Role, str]] = {
@@ -40,11 +41,13 @@ class TensorGroup(NamedTuple):
 
     Attributes:
         tables: identity and length of each dict that holds them, where those may be replaced.
+        may_be_written: at any time, so their counters are not compared.
     """
 
     role: Role
     tensors: Sequence[Any]
     tables: Sequence[int] = ()
+    may_be_written: bool = False
 
 
 class _Sample(NamedTuple):
@@ -146,6 +149,11 @@ def tensors_in(values: Iterable[Any]) -> list[Any]:
     return found
 
 
+def are_small(tensors: Sequence[Any]) -> bool:
+    """Return whether tensors are as few values as a sum of losses, which is reset at any time."""
+    return sum(tensor.numel() for tensor in tensors) <= _SMALL_VALUES_MAX
+
+
 def _written(role: Role) -> str:
     return f"{_DESCRIPTIONS[role]} was changed without a step of an attached optimizer"
 
@@ -181,7 +189,7 @@ def _addresses(tensors: Sequence[Any]) -> list[int]:
 
 
 def _versions(group: TensorGroup) -> list[int]:
-    if group.role == "buffers":
+    if group.may_be_written:
         return []
     try:
         return [tensor._version for tensor in group.tensors]

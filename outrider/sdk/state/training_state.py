@@ -6,6 +6,7 @@ The random generators belong to it too (`outrider.sdk.state.randomness`).
 import math
 import operator
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cached_property
 from itertools import chain, compress
 from typing import Any, Final
 
@@ -20,7 +21,7 @@ from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, PLAIN, extra_objec
 from outrider.sdk.state.randomness import SeedSource, megatron_tracker
 from outrider.sdk.state.sharding import is_sharded
 from outrider.sdk.state.small_objects import SmallObjects, SmallValues
-from outrider.sdk.state.stamp import Role, StateStamp, TensorGroup, tensors_in
+from outrider.sdk.state.stamp import StateStamp, TensorGroup, are_small, tensors_in
 from outrider.snapshots import replicas
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import Fragment
@@ -140,7 +141,6 @@ class TrainingState:
 
     Attributes:
         given_models: the models in their wrappers, such as DDP.
-        may_change: between two steps, so that a copy takes it as it is by then.
         left_out: why values in `extra` are not saved.
         skips_batches: see `attach`.
         transient: the `TransientBuffer`s in `extra`.
@@ -179,8 +179,6 @@ class TrainingState:
             "scaler": _by_name(scaler),
             "extra": extra_objects(extra, self.left_out),
         }
-        # An engine's step ends with its optimizer, so an average can only follow it.
-        self.may_change: tuple[Role, ...] = ("extra",) if self.has_masters else ()
         self._counters = {
             name: PlainAttributes(model, *_ENGINE_COUNTERS)
             for name, model in self.given_models.items()
@@ -386,7 +384,8 @@ class TrainingState:
         self._listed = [
             TensorGroup("trained", list(trained.values())),
             TensorGroup("untrained" if trained else "trained", list(others["model"].values())),
-            TensorGroup("extra", list(others["extra"].values())),
+            # An engine's step ends with its optimizer, so an average can only follow it.
+            TensorGroup("extra", list(others["extra"].values()), (), self.has_masters),
         ]
         members = []
         for key, root in self._modules().items():
@@ -416,7 +415,7 @@ class TrainingState:
 
     def tensor_groups(self) -> list[TensorGroup]:
         """Return the live tensors that a copy reads. For any thread."""
-        groups = [*self._listed, TensorGroup("buffers", self._buffer_copies.copies)]
+        groups = [*self._listed, TensorGroup("buffers", self._buffer_copies.copies, (), True)]
         for optimizer in self.optimizers.values():
             states = list(getattr(optimizer.inner, "state", {}).values())
             # Reading `optimizer.state[parameter]` is enough to add an empty one.
@@ -424,8 +423,8 @@ class TrainingState:
             tables = list(chain.from_iterable(zip(map(id, filled), map(len, filled), strict=True)))
             groups.append(TensorGroup("moments", tensors_in(states), tables))
         shared = [name for name, is_shared in list(self._shares_tensors.items()) if is_shared]
-        states = [self.others["extra"][name].state_dict() for name in shared]
-        return [*groups, TensorGroup("extra", tensors_in(states))]
+        live = tensors_in(self.others["extra"][name].state_dict() for name in shared)
+        return [*groups, TensorGroup("extra", live, (), self.has_masters or are_small(live))]
 
     def stamp(self, small: SmallValues, *, samples: bool = True) -> StateStamp:
         """Return the stamp of the step that has just ended, whose small objects are given."""
@@ -493,7 +492,7 @@ class TrainingState:
         partitioned = any(optimizer.is_partitioned for optimizer in self.optimizers.values())
         return partitioned or any(map(sharding.has_sharded_parameters, self.models.values()))
 
-    @property
+    @cached_property
     def has_masters(self) -> bool:
         """Whether an optimizer trains master copies in place of the parameters."""
         return any(

@@ -192,7 +192,7 @@ class UnsavedState:
     def _read_attached(self) -> _Reading:
         """Return samples, which show writes through `.data`, and the counts of all other writes."""
         reading: _Reading = {}
-        for index, (role, tensors, _) in enumerate(self._state.tensor_groups()):
+        for index, (role, tensors, *_) in enumerate(self._state.tensor_groups()):
             if role != "buffers":
                 reading |= {(index, at): x for at, x in _sample(tensors).items()}
                 reading[index] = [x._version for x in tensors if not x.is_inference()]
