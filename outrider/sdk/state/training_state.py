@@ -6,7 +6,8 @@ The random generators belong to it too (`outrider.sdk.state.randomness`).
 import math
 import operator
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import chain
+from functools import cached_property
+from itertools import chain, compress
 from typing import Any, Final
 
 from outrider.sdk.log import info
@@ -20,7 +21,7 @@ from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, PLAIN, extra_objec
 from outrider.sdk.state.randomness import SeedSource, megatron_tracker
 from outrider.sdk.state.sharding import is_sharded
 from outrider.sdk.state.small_objects import SmallObjects, SmallValues
-from outrider.sdk.state.stamp import StateStamp, TensorGroup, tensors_in
+from outrider.sdk.state.stamp import StateStamp, TensorGroup, are_small, tensors_in
 from outrider.snapshots import replicas
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import Fragment
@@ -94,6 +95,13 @@ class BufferCopies:
             torch._foreach_copy_(
                 [self.copies[index] for index in changed], [live[index] for index in changed]
             )
+
+    def differing(self, live: list[Any]) -> list[bool]:
+        """Return for each buffer whether it differs from its copy; empty: none was written."""
+        if [(tensor.data_ptr(), tensor._version) for tensor in live] == self._seen:
+            return []
+        pairs = zip(live, self.copies, strict=False)
+        return [not (is_sharded(x) or x.equal(kept.to(x.device))) for x, kept in pairs]
 
     def _changed(self, index: int, buffer: Any, seen: list[tuple[int, int]]) -> bool:
         # On a device the copy is cheap, and comparing values would make the training wait.
@@ -376,7 +384,8 @@ class TrainingState:
         self._listed = [
             TensorGroup("trained", list(trained.values())),
             TensorGroup("untrained" if trained else "trained", list(others["model"].values())),
-            TensorGroup("extra", list(others["extra"].values())),
+            # An engine's step ends with its optimizer, so an average can only follow it.
+            TensorGroup("extra", list(others["extra"].values()), (), self.has_masters),
         ]
         members = []
         for key, root in self._modules().items():
@@ -406,7 +415,7 @@ class TrainingState:
 
     def tensor_groups(self) -> list[TensorGroup]:
         """Return the live tensors that a copy reads. For any thread."""
-        groups = [*self._listed, TensorGroup("buffers", self._buffer_copies.copies)]
+        groups = [*self._listed, TensorGroup("buffers", self._buffer_copies.copies, (), True)]
         for optimizer in self.optimizers.values():
             states = list(getattr(optimizer.inner, "state", {}).values())
             # Reading `optimizer.state[parameter]` is enough to add an empty one.
@@ -414,8 +423,8 @@ class TrainingState:
             tables = list(chain.from_iterable(zip(map(id, filled), map(len, filled), strict=True)))
             groups.append(TensorGroup("moments", tensors_in(states), tables))
         shared = [name for name, is_shared in list(self._shares_tensors.items()) if is_shared]
-        states = [self.others["extra"][name].state_dict() for name in shared]
-        return [*groups, TensorGroup("extra", tensors_in(states))]
+        live = tensors_in(self.others["extra"][name].state_dict() for name in shared)
+        return [*groups, TensorGroup("extra", live, (), self.has_masters or are_small(live))]
 
     def stamp(self, small: SmallValues, *, samples: bool = True) -> StateStamp:
         """Return the stamp of the step that has just ended, whose small objects are given."""
@@ -447,6 +456,21 @@ class TrainingState:
         """Names, as in a shard, of the models' tensors that are not trained."""
         return [f"model/{name}/{full}" for _, _, full, name in self._buffers]
 
+    def live_buffers(self) -> StateDict:
+        """Return the models' buffers by `buffer_names`."""
+        return {f"model/{name}/{full}": x._buffers[key] for x, key, full, name in self._buffers}
+
+    def changed_buffers(self) -> StateDict:
+        """Return those of them that have changed since the end of the last step."""
+        differing = self._buffer_copies.differing([x._buffers[key] for x, key, *_ in self._buffers])
+        return dict(compress(self.live_buffers().items(), differing)) if differing else {}
+
+    @property
+    def has_averages(self) -> bool:
+        """Whether `extra` has modules or large tensors of the script."""
+        modules = sum(kind == "extra" for kind, _ in self._tensors)
+        return modules > len(self.transient) or any(self._shares_tensors.values())
+
     def buffer_versions(self) -> dict[str, int]:
         """Return a number for each of `buffer_names` that changes whenever its values do."""
         return dict(zip(self.buffer_names, self._buffer_copies.copied_at, strict=False))
@@ -468,7 +492,7 @@ class TrainingState:
         partitioned = any(optimizer.is_partitioned for optimizer in self.optimizers.values())
         return partitioned or any(map(sharding.has_sharded_parameters, self.models.values()))
 
-    @property
+    @cached_property
     def has_masters(self) -> bool:
         """Whether an optimizer trains master copies in place of the parameters."""
         return any(

@@ -32,8 +32,8 @@ from outrider.sdk.state.script_objects import (
 from outrider.sdk.state.tensor_samples import TensorSample, is_readable, numbers_of
 from outrider.sdk.state.training_state import TrainingState
 
-#: Objects are compared after 2, 4, 8, .. steps, and then at this interval.
-_INTERVAL_STEPS: Final = 64
+#: Objects are compared after 2, 4, 8, .. steps, then every so many, and at their first write.
+_INTERVAL: Final = 64
 #: After a later change the job goes on, because nothing is lost yet. Its restart is refused.
 _LAST_REFUSED_STEP: Final = 4
 #: A state that changes in each of so many first gaps between steps does so by the loop's design.
@@ -87,6 +87,8 @@ class UnsavedState:
         self.refusal = ""
         self._steps_done = 0
         self._watched: list[_Watched] = []
+        #: Some of their tensors and counts of writes, until one is written.
+        self._counts: list[tuple[weakref.ref[Any], int]] = []
         #: As of this check; None: not listed yet.
         self._saved: set[int] | None = None
         self._gaps_left = 0 if state.has_masters else _GAPS
@@ -95,11 +97,11 @@ class UnsavedState:
         #: Such readings and those at the begin of the next step, until they are compared.
         self._gaps: list[tuple[_Reading, _Reading]] = []
 
-    def find(self, *, in_data_sets: bool = True) -> list[ScriptObject]:
+    def find(self) -> list[ScriptObject]:
         """Return the unattached objects that the script has now."""
-        return [found for found in self._search(in_data_sets) if found.kind != "iterator"]
+        return [found for found in self._search() if found.kind != "iterator"]
 
-    def _search(self, in_data_sets: bool) -> list[ScriptObject]:
+    def _search(self, *, in_data_sets: bool = True) -> list[ScriptObject]:
         holders = [*self._generators.loader_generators, *self._generators.adopted.values()]
         saved = [getattr(holder, "generator", None) for holder in holders]
         return unattached_objects(self._state, [*self.covered, *saved], in_data_sets=in_data_sets)
@@ -107,7 +109,7 @@ class UnsavedState:
     def before_restore(self) -> list[Any]:
         """Have the script's generators saved; return its iterators of loaders. On all ranks."""
         try:
-            found = self._search(in_data_sets=True)
+            found = self._search()
         except Exception as error:  # the script's objects may be anything
             info(f"the search for state that is not saved has failed: {error!r}")
             return []
@@ -134,14 +136,30 @@ class UnsavedState:
                 self._check_start()
             elif searches and steps_done == 1:
                 # A stream makes its generator again when it is replayed, and so may such a loop.
-                found = self.find(in_data_sets=False)
-                found = [x for x in found if x.kind != "generator" or not self._state.skips_batches]
+                found = list(filter(self._starts_over, self._search(in_data_sets=False)))
                 self._watched = [*map(self._watch, found), *self._watch_buffers()]
-            elif steps_done.bit_count() == 1 or not steps_done % _INTERVAL_STEPS:
+            elif self._is_written() or steps_done.bit_count() == 1 or not steps_done % _INTERVAL:
                 self._watched = list(filter(_is_unchanged, self._watched))
         except Exception as error:  # the script's objects may be anything
             info(f"the search for state that is not saved has failed: {error!r}")
             self._watched = []
+
+    def _is_written(self) -> bool:
+        count = len(self._counts)
+        self._counts = [(x, n) for x, n in self._counts if getattr(x(), "_version", n) == n]
+        return len(self._counts) < count
+
+    def _starts_over(self, found: ScriptObject) -> bool:
+        """Return whether neither the SDK nor the script would bring an object to its place."""
+        if found.kind != "iterator":
+            return found.kind != "generator" or not self._state.skips_batches
+        first = getattr(self._state.data, "dataset", None)
+        if first is None or first is found.value._dataset:
+            return False
+        extra = self._state.others["extra"].values()
+        is_attached = any(getattr(x, "_iterator", None) is found.value for x in extra)
+        sampler = _sampler_type(found.value)
+        return not is_attached or ("Random" in sampler and not sampler.startswith("torchdata."))
 
     def _check_gap(self, *, is_training: bool) -> None:
         before, self._at_step_end = self._at_step_end, None
@@ -174,7 +192,7 @@ class UnsavedState:
     def _read_attached(self) -> _Reading:
         """Return samples, which show writes through `.data`, and the counts of all other writes."""
         reading: _Reading = {}
-        for index, (role, tensors, _) in enumerate(self._state.tensor_groups()):
+        for index, (role, tensors, *_) in enumerate(self._state.tensor_groups()):
             if role != "buffers":
                 reading |= {(index, at): x for at, x in _sample(tensors).items()}
                 reading[index] = [x._version for x in tensors if not x.is_inference()]
@@ -188,9 +206,16 @@ class UnsavedState:
 
     def _watch(self, found: ScriptObject) -> _Watched:
         read = _reader(found, self._own_values)
+        self._counts += [
+            (weakref.ref(x), x._version)
+            for x in _spaced(self._own_values(found))
+            if is_readable(x) and not x.is_inference()
+        ]
         advice = self._advice(found)
         report = partial(self._report, found.name, advice)
-        if found.kind == "object":  # an average, or perhaps only a list of losses
+        if found.kind == "iterator" and "Random" not in _sampler_type(found.value):
+            report = partial(warn_once, advice, advice)  # it may only be for validation
+        elif found.kind == "object":  # an average, or perhaps only a list of losses
             shapes = {getattr(value, "shape", None) for value in self._own_values(found)}
             trained = (x for item in self._state.optimizers.values() for x in item.trained())
             if not all(x.shape in shapes for x in trained if x.requires_grad):
@@ -219,6 +244,11 @@ class UnsavedState:
 
     def _advice(self, found: ScriptObject) -> str:
         name = found.name
+        if found.kind == "iterator":
+            return (
+                f"the second loader of `{name}` starts over after a restart: put it in `extra`, as "
+                "a StatefulDataLoader with `shuffle=True` in place of a random sampler"
+            )
         key = name.rpartition(".")[2].partition("[")[0]
         what: dict[Kind, str] = {
             "module": "the module",
@@ -282,6 +312,8 @@ def _reader(
 
     def read() -> _Reading | None:
         value = reference()
+        if kind == "iterator":
+            return None if value is None else {"batches": value._num_yielded}
         return None if value is None else _sample(own_values(ScriptObject(name, kind, value)))
 
     return read
@@ -317,11 +349,20 @@ def _generator_reader(generator: Any) -> Callable[[], _Reading | None]:
     return read
 
 
+def _sampler_type(iterator: Any) -> str:
+    kind = type(getattr(iterator._index_sampler, "sampler", iterator._index_sampler))
+    return f"{kind.__module__}.{kind.__name__}"
+
+
 def _position(rng_state: tuple[Any, ...]) -> int:
     """Return the position in a state of numpy's `RandomState` or of Python's `Random`."""
     return int(rng_state[2] if isinstance(rng_state[0], str) else rng_state[1][-1])
 
 
 def _sample(values: Sequence[Any]) -> _Reading:
-    chosen = enumerate(values[:: -(-len(values) // _TENSORS_MAX) or 1])
+    chosen = enumerate(_spaced(values))
     return {(at, x.shape): TensorSample(x) for at, x in chosen if is_readable(x)}
+
+
+def _spaced(values: Sequence[Any]) -> Sequence[Any]:
+    return values[:: -(-len(values) // _TENSORS_MAX) or 1]
