@@ -11,9 +11,9 @@ import pytest
 
 from dashboards.console.feed import ConsoleStatus, Update
 from detectors.core.cluster.sweep_names import SWEEP_JOBS_MIN, sweep_job, sweep_names
-from detectors.core.leader import state_changes
-from detectors.core.leader.jobs import job_controller
-from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE
+from detectors.core.leader import reconciler, state_changes
+from detectors.core.leader.jobs import job_agenda, job_controller
+from detectors.core.leader.jobs.job_agenda import QUEUED_AT_ONCE, JobAgenda
 from detectors.core.leader.jobs.successors import SIBLINGS_MAX, Successors
 from detectors.core.leader.jobs.sweeps import SWEEP_SECONDS
 from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob, SchedulerView
@@ -22,6 +22,7 @@ from detectors.ledger.etcd import FOLD_ENTRIES
 from detectors.ledger.etcd_replica import Replica, commit_entry, pack, unpack
 from detectors.ledger.protocol import (
     SCHEDULER_VIEW,
+    CommandOrigin,
     Commit,
     ConflictError,
     Control,
@@ -33,10 +34,12 @@ from detectors.ledger.sweeps import fold_incidents
 from detectors.ledger.views import JobStatus, StatusView, read_view
 from detectors.witness.engine_runner import JOBS_AT_ONCE, SET_ASIDE_SECONDS
 from detectors.witness.leading.leader import BOOKKEEPING_SECONDS
+from detectors.witness.operator_input import put_command
 from drills.harness.settings import node_settings
 from outrider.cli.operators.terminal_output import incident_text, print_status
 from outrider.config.ledger import LedgerSection
 from outrider.incidents import JobOutage, Vote
+from outrider.incidents.maintenance import silence_key
 from outrider.model.site_health import HealthCheck
 from outrider.signals import JobOwner, Signal
 from testbed.stepped_witness import SteppedClock, SteppedWitness
@@ -126,9 +129,10 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path):
+async def site(tmp_path, request):
+    mode = getattr(request, "param", "act")
     fleet = "".join(node_settings(f"n{node}", gpus=8) for node in range(TASKS // 8 + 1))
-    witness = SteppedWitness(tmp_path, f'[site]\nmode = "act"\n{fleet}', SteppedClock(), 1000)
+    witness = SteppedWitness(tmp_path, f'[site]\nmode = "{mode}"\n{fleet}', SteppedClock(), 1000)
     async with witness.leading():
         yield Site(witness)
 
@@ -223,7 +227,7 @@ async def test_the_failures_of_a_sweep_are_one_incident_with_their_count(site):
 
 
 @pytest.mark.parametrize("order", [range(20), range(19, -1, -1)], ids=["oldest", "newest"])
-@pytest.mark.parametrize("failed", [(), (0,), (7, 8)])
+@pytest.mark.parametrize("failed", [(), (0,), (7,), (7, 8)])
 async def test_tasks_that_a_cancel_has_killed_are_not_counted_as_failed(site, order, failed):
     await site.answer({})
     site.start(range(20))
@@ -237,9 +241,29 @@ async def test_tasks_that_a_cancel_has_killed_are_not_counted_as_failed(site, or
     await site.wait(20, 3.0)
     await site.wait(12, SWEEP_SECONDS / 10)
     assert len(site.notices()) == bool(failed)
+    for notice in site.notices():
+        assert msgspec.json.decode(notice.body)["data"]["job"] in [
+            f"slurm-{n + 100}" for n in failed
+        ]
     (incident,) = await site.witness.ledger.incidents()
     assert incident.state == "resolved"
     assert "20 jobs" not in incident.view().explanation
+
+
+async def test_a_notice_does_not_name_a_task_of_which_the_scheduler_has_said_nothing(site):
+    await site.answer({})
+    site.start(range(20))
+    await site.wait(1)
+    site.end(range(20), -9)
+    for _ in range(20):
+        await site.answer({9: "failed"})
+        await site.wait(1, 3.0)
+    await site.answer(dict.fromkeys(range(20), "cancelled") | {9: "failed"})
+    await site.wait(20, 3.0)
+    await site.wait(12, SWEEP_SECONDS / 10)
+    (notice,) = site.notices()
+    assert msgspec.json.decode(notice.body)["data"]["job"] == "slurm-109"
+    assert await site.firing() == []
 
 
 @pytest.mark.parametrize(
@@ -292,6 +316,109 @@ async def test_restarted_tasks_share_a_notice_for_each_reason_and_each_gets_its_
     assert following.job != urgent.job, "the other jobs are still down"
     await site.train(range(30))
     assert await site.firing() == []
+
+
+@pytest.mark.usefixtures("in_rows")
+async def test_tasks_that_wait_for_their_restarts_cost_a_turn_little(site, monkeypatch):
+    await site.train(range(TASKS))
+    site.end(range(TASKS), 1)
+    await site.wait(24)
+    assert sum(row.action == "restart" for row in site.webhooks) == TASKS
+    council = site.witness.leader._council
+    reconcile = Mock(side_effect=council._reconciler._reconcile)
+    monkeypatch.setattr(council._reconciler, "_reconcile", reconcile)
+    monkeypatch.setattr(council, "muted_by", muted_by := Mock(side_effect=council.muted_by))
+    await site.wait(1)
+    assert reconcile.call_count <= QUEUED_AT_ONCE + 1
+    site.break_gpu(f"n{TASKS // 8}")
+    await site.wait(2)
+    assert [row.action for row in site.webhooks].count("drain") == 1
+    assert 0 < muted_by.call_count < 10
+    stored = decode_state((await site.witness.ledger.leader_state()).council)
+    assert stored == decode_state(encode_state(council.state))
+
+
+async def test_a_repeated_restart_in_a_crowd_sends_no_further_page(site, monkeypatch):
+    for module in (job_agenda, reconciler):
+        monkeypatch.setattr(module, "ALL_JOBS_MAX", 10)
+        monkeypatch.setattr(module, "QUEUED_AT_ONCE", 5)
+    await site.witness.leader._take_over()
+    await site.train(range(30))
+    site.end(range(30), 1)
+    await site.wait(10)
+    await site.wait(1, 160.0)
+    await site.wait(15, 2.0)
+    assert await site.conditions() == {"no_effect": 30}
+    before = len(site.notices())
+    await site.wait(30, 2.0)
+    assert sum(row.action == "restart" for row in site.webhooks) == 2 * 30
+    assert len(site.notices()) == before
+
+
+async def test_a_sweep_has_the_same_notice_after_a_silence(site):
+    await site.train(range(16))
+    for tasks in (range(8), range(8, 16)):
+        site.end(tasks, 1)
+        await site.wait(4, 3.0)
+    (alert,) = await site.firing()
+    for node in ("n0", "n1"):
+        key, body = silence_key(node, alert.fault), encode_body(CommandOrigin(who="ada"))
+        await site.witness.ledger.put_control(
+            Control(kind="maintenance", key=key, body=body, seconds_left=10.0)
+        )
+    await site.wait(2, 3.0)
+    assert await site.firing() == []
+    await site.wait(4, 3.0)
+    assert [found.incident for found in await site.firing()] == [alert.incident]
+    assert len(site.notices()) == 1
+
+
+@pytest.mark.parametrize("site", ["advise"], indirect=True)
+async def test_a_sweep_asks_for_one_approval_which_restarts_no_other_job(site):
+    await site.train(range(20))
+    site.scheduler_name = "other"
+    await site.train([30])
+    site.end([*range(20), 30], 1)
+    await site.wait(5, 3.0)
+    (notice,) = (row for row in site.notices() if "20 jobs of scan" in row.body)
+    assert len(site.notices()) == 2
+
+    async def approve(incident):
+        await put_command(site.witness.ledger, "approve", incident, CommandOrigin(who="op"))
+        await site.wait(3)
+        return sum(row.action == "restart" for row in site.webhooks)
+
+    views = (found.view() for found in await site.witness.ledger.incidents())
+    assert await approve(next(view.incident for view in views if not view.alerts)) == 1
+    assert await approve(notice.incident) == 20
+
+
+async def test_tasks_that_become_overdue_one_by_one_have_one_critical_alert(site):
+    await site.train(range(12))
+    for task in range(12):
+        site.end([task], 1)
+        await site.wait(1, 2.0)
+    await site.wait(100, 3.0)
+    assert [alert.severity for alert in await site.firing()].count("critical") == 1
+    assert len(site.notices()) == 2
+
+
+def test_a_job_on_several_nodes_does_not_wait_behind_the_tasks_of_a_sweep():
+    jobs = {f"task-{n}": Mock(node_ranks={"n0": [0]}) for n in range(TASKS)}
+    jobs["large"] = Mock(node_ranks={"n1": [0], "n2": [1]})
+    agenda = JobAgenda(Mock(jobs={}), Mock(jobs=jobs))
+    agenda.note(jobs)
+    assert "large" in agenda.next_pass()
+
+
+@pytest.mark.parametrize(("tenant", "is_login"), [(7, True), ("name:ada", True), ("ns:lab", False)])
+async def test_a_restart_says_whether_its_job_was_found_outside_pods(site, tenant, is_login):
+    site.start = lambda _: site._tell(0, "job", 1, slots=[["n0", 0]], user=7, tenant=tenant)
+    await site.train([0])
+    site.end([0], 1)
+    await site.wait(5, 3.0)
+    (restart,) = (row for row in site.webhooks if row.action == "restart")
+    assert msgspec.json.decode(restart.body)["data"].get("outside_pods", False) == is_login
 
 
 async def test_tasks_that_fail_and_come_back_one_by_one_have_one_notice(site):
@@ -493,6 +620,7 @@ async def test_the_rows_are_the_whole_state_after_each_turn_and_under_the_next_l
             assert [*stored.incidents, *stored.jobs] == [*state.incidents, *state.jobs]
             assert leader.known()[0].jobs.keys() == stored.jobs.keys()
 
+    leader._changes._turns._count = 0  # no change may depend on its turn
     site.start(range(30))
     await site.train(range(30, 42))
     site.end(range(10), 1)
@@ -507,6 +635,27 @@ async def test_the_rows_are_the_whole_state_after_each_turn_and_under_the_next_l
     await wait(20)
     await wait(12, 400.0)
     assert leader._changes.rows and len(leader._council.state.jobs) < 20
+
+
+@pytest.mark.usefixtures("in_rows")
+async def test_the_count_of_a_sweep_is_stored_after_its_first_job_has_left(site):
+    leader = site.witness.leader
+    leader._changes._turns._count = 0
+    await site.answer({})
+    site.start(range(20))
+    await site.wait(1)
+    site.end(range(20), -9)
+    await site.wait(3, 3.0)
+    await site.answer({0: "cancelled"})
+    await site.wait(3, 3.0)
+    council = leader._council
+    council._expiries._count = council._arrivals._turns._count = 0
+    council.jobs.agenda.next_pass = lambda: ["slurm-101@101"]  # as among thousands
+    await site.answer({0: "cancelled", 1: "cancelled"})
+    await site.wait(3, 3.0)
+    stored = decode_state((await site.witness.ledger.leader_state()).council)
+    (count,) = filter(None, (found.details.sweep for found in stored.incidents.values()))
+    assert count.failed == 19
 
 
 async def test_a_state_that_is_small_again_replaces_the_rows_of_the_leader_before(site):
