@@ -5,8 +5,9 @@ the batch that they prefetch, and the objects that save hooks use.
 """
 
 import contextlib
+import functools
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 
@@ -22,7 +23,7 @@ from outrider.sdk.state.epoch_counters import EpochCounters
 from outrider.sdk.state.frozen import freeze_plain, thaw
 from outrider.sdk.state.loop_state import LoopState, StepCount
 from outrider.sdk.state.passes import OrderOnly
-from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra, extra_objects
 from outrider.sdk.state.randomness import LoaderState, RandomGenerators
 from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import own_generators
@@ -77,6 +78,8 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
         if not options.get("skips_batches"):
             run.loop.follow(_Epochs(data, loader, prefetch, run.loop))
     others = _OtherLoaders(accelerator._dataloaders, data)
+    if has_position and not options.get("skips_batches"):
+        others.count_batches(saved=extra_objects(extra, []).values())
     if has_position:
         run.loop.generators.loader_generators += others.states()
     if prefetch is not None:
@@ -95,6 +98,8 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
 
     def after_step(*_: Any) -> None:
         if accelerator.sync_gradients:  # else gradients are being accumulated
+            if (why := others.updated(steps.evaluations)) and not run.loop.own_steps:
+                run.loop.report_inexact(why, certain=True)
             steps.updated()
 
     if hasattr(data, "base_dataloader"):
@@ -339,6 +344,42 @@ class _OtherLoaders:
         self._training = training
         self._is_restored = False
         self._was_in_pass = False
+        #: By index, the fetches of the current pass: so far, at the last update, and as restored.
+        self._fetches: dict[int, int] = {}
+        self._at_update: dict[int, int] = {}
+        self._restored: dict[int, int] = {}
+        #: One pass of these has served two steps in a row, with no evaluation between them.
+        self._trained_on: set[int] = set()
+        self._evaluations = 0
+
+    def count_batches(self, saved: Iterable[object]) -> None:
+        """Count the fetches of the loaders that are not among the `saved` objects."""
+        known = set(map(id, saved))
+        for index, loader in enumerate(self._loaders()):
+            if id(loader) not in known:
+                call_before(loader, "begin", functools.partial(self._begins, index))
+                call_before(loader, _fetch_method(loader), functools.partial(self._fetch, index))
+
+    def _begins(self, index: int) -> None:
+        self._fetches[index] = 0
+        self._at_update.pop(index, None)
+
+    def _fetch(self, index: int) -> None:
+        self._fetches[index] = self._fetches.get(index, 0) + 1
+
+    def updated(self, evaluations: int) -> str:
+        """Note an update; return why it was wrong, if it is the first after a restore."""
+        saved, self._restored = self._restored, {}
+        if evaluations == self._evaluations:
+            self._trained_on |= {x for x, was in self._at_update.items() if was < self._fetches[x]}
+        self._evaluations = evaluations
+        self._at_update = dict(self._fetches)
+        if any(0 < self._fetches.get(index, 0) <= was for index, was in saved.items()):
+            return (
+                "a second prepared loader that the loop trains on starts over: take both batches "
+                "from `data`, as with torch.utils.data.StackDataset"
+            )
+        return ""
 
     def states(self) -> list[LoaderState]:
         """Return all that is to be recorded: this object, and the loaders' own generators."""
@@ -350,24 +391,32 @@ class _OtherLoaders:
         return [self, *map(TorchState, found)]
 
     def frozen(self) -> bytes:
-        """Return of each loader its epoch, and whether it has begun a pass and is within one."""
+        """Return of each loader its epoch, whether it has begun a pass, and its place in one."""
         return freeze_plain(
             [
                 (
                     int(loader.iteration),
                     not getattr(loader.base_dataloader, "_initial_iter_for_state_dict", False),
                     loader in loader.gradient_state.dataloader_references,
+                    self._fetches_to_continue(index, loader),
                 )
-                for loader in self._loaders()
+                for index, loader in enumerate(self._loaders())
             ]
         )
+
+    def _fetches_to_continue(self, index: int, loader: Any) -> int:
+        """Return 0 where the next step may begin a new pass, as `zip` does with each epoch."""
+        may_end = loader.end_of_dataloader or getattr(self._training, "end_of_dataloader", False)
+        return 0 if may_end or index not in self._trained_on else self._at_update.get(index, 0)
 
     def load(self, frozen: bytes) -> None:
         """Load what `frozen` has returned."""
         saved = thaw(frozen)
+        if not self._is_restored:  # earlier releases have saved no fetches
+            self._restored = {index: row[3] for index, row in enumerate(saved) if row[3:]}
         self._is_restored = True
-        self._was_in_pass = any(in_pass for _, _, in_pass in saved)
-        for loader, (epoch, has_begun, _) in zip(self._loaders(), saved, strict=False):
+        self._was_in_pass = any(row[2] for row in saved)
+        for loader, (epoch, has_begun, *_) in zip(self._loaders(), saved, strict=False):
             loader.iteration = epoch
             if has_begun and loader_hooks.can_observe(loader.base_dataloader):
                 _leave_first_iterator(loader.base_dataloader)

@@ -103,7 +103,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
                 "train separately, and snapshots may stay incomplete; set devices and num_nodes",
             )
         states = self._states = CheckpointStates(trainer, self, self._call_save_hooks)
-        self._epoch_end = EpochEnd(trainer, self._report_condition)
+        self._epoch_end = EpochEnd(trainer)
         self._ends_late = states.change_after_own_hook() or is_overridden(
             "on_train_batch_end", pl_module, LightningModule
         )
@@ -128,16 +128,15 @@ class OutriderCallback(Callback):  # type: ignore[misc]
             if not self._has_chosen_hooks:
                 self._run.unsaved.covered += states.continue_hooks()
             states.load()
-            self._epoch_end.load()
+            self._epoch_end.load(self._run.loop.report_inexact)
             loops.reload_early_loaders()
             for condition in states.caveats():
-                self._report_condition(condition)
+                self._run.loop.report_inexact(condition)
+            if not self._accepts_loss and (why := states.why_lost()):
+                self._run.loop.report_inexact(why, certain=True)
         incomplete = "" if self._has_chosen_hooks else states.why_incomplete()
         self._run.refusals.of_framework = states.why_not_resumable() or incomplete
         self._captured_at = trainer.global_step
-
-    def _report_condition(self, condition: str) -> None:
-        self._run.loop.report_inexact(condition)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Count on from a checkpoint that Lightning has loaded, and check the loaders."""
@@ -192,7 +191,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
                 self._run.refusals.of_framework = why
             self._epoch_end.capture()
         except Exception as error:  # monitoring must not stop the training
-            warn_once("lightning", f"the state of Lightning's hooks is not saved: {error!r}")
+            warn_once("lightning", f"Lightning's logged metrics are not saved: {error!r}")
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Report an evaluation before another callback swaps in an average for it."""

@@ -91,8 +91,8 @@ class _Owner:
             self.captured.set(state)
             self.failure = ""
         except Exception as error:  # the script's own code
-            self.captured.clear()
             self.failure = f"it cannot be read after a step ({error!r})"
+            self.captured.set({"failure": self.failure})
         self._least_seconds = min(self._least_seconds, time.thread_time() - began)
 
     def pop_least_seconds(self) -> float:
@@ -100,6 +100,10 @@ class _Owner:
         seconds = self._least_seconds
         self._least_seconds = math.inf
         return seconds
+
+    def restored_failure(self) -> str:
+        """Return why a snapshot lacks its state, if that snapshot says so."""
+        return str(self.captured.value().get("failure", "")) if self.captured.is_restored else ""
 
     def has_hook_state(self) -> bool:
         """Return whether a snapshot had what its `on_save_checkpoint` saves."""
@@ -290,6 +294,13 @@ class CheckpointStates:
                 )
         return ""
 
+    def why_lost(self) -> str:
+        """Return whose state could not be read at the restored step; empty: all could."""
+        for owner in self._owners.values():
+            if why := owner.restored_failure():
+                return f"the state of {owner.title} is lost: {why}. {_ACCEPT}"
+        return ""
+
     def caveats(self) -> Iterator[str]:
         """Yield, after a restore, the conditions for `LoopState.report_inexact`."""
         for owner in self._owners.values():
@@ -298,7 +309,7 @@ class CheckpointStates:
                 continue  # it only tracks which file to remove next
             if not (owner.has_state_dict or owner.has_hooks or owner.needs_request):
                 continue
-            if owner.needs_request or not owner.captured.is_restored:
+            if owner.needs_request or owner.restored_failure() or not owner.captured.is_restored:
                 yield f"{owner.title} may start over: its checkpoint state is not saved"
             elif isinstance(callback, ModelCheckpoint) and self._is_due(callback):
                 yield f"{owner.title} had no checkpoint to write after the saved batch"

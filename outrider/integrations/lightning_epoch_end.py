@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import EarlyStopping
 
 from outrider.sdk.state.captured_state import CapturedState
 from outrider.snapshots.shard import StateDict
@@ -24,17 +25,20 @@ class EpochEnd:
         has_batches: this process has trained on a batch.
     """
 
-    def __init__(self, trainer: Trainer, report_inexact: Callable[..., None]) -> None:
+    def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
         self._results = trainer.fit_loop.epoch_loop._results
-        self._report_inexact_resume = report_inexact
         self.captured = CapturedState()
         self.has_batches = False
         #: Restored metrics that the module has not logged again yet, by Lightning's key.
         self._pending: dict[str, StateDict] = {}
+        monitors = [x.monitor for x in trainer.lr_scheduler_configs if x.interval == "epoch"]
+        monitors += [x.monitor for x in trainer.callbacks if isinstance(x, EarlyStopping)]
+        #: Metrics that decide the learning rate or the end of the training.
+        self._monitored = {name for x in monitors if x for name in (x, x.removesuffix("_epoch"))}
 
     def capture(self) -> None:
-        """Read the metrics. Those on a device are waited for only after an epoch's last batch."""
+        """Read the metrics. Wait for a device only for monitored ones, or at an epoch's end."""
         is_last = self._trainer.is_last_batch
         latest = dict(self._trainer._logger_connector._callback_metrics)
         epoch = dict(self._pending)
@@ -45,7 +49,9 @@ class EpochEnd:
                 latest[meta.name] = latest[meta.forked_name(True)] = metric._forward_cache
             if not meta.on_epoch:
                 continue
-            if metric.is_tensor and (is_last or metric.value.is_cpu):
+            if metric.is_tensor and (
+                is_last or metric.value.is_cpu or meta.name in self._monitored
+            ):
                 epoch[key] = _describe(metric)
             else:
                 left_out.append(meta.name)
@@ -56,10 +62,11 @@ class EpochEnd:
         }
         self.captured.set({"epoch": epoch, "latest": readable, "left_out": left_out})
 
-    def load(self) -> None:
+    def load(self, report_inexact: Callable[..., None]) -> None:
         """Set the restored metrics, and guard the end of the resumed epoch."""
         loop = self._trainer.fit_loop
         loop.on_advance_end = self._end_epoch
+        self._report_inexact = report_inexact
         if not self.captured.is_restored:
             return
         saved = self.captured.value()
@@ -68,8 +75,14 @@ class EpochEnd:
         self._trainer._logger_connector._callback_metrics.update(latest)
         self._pending = saved["epoch"]
         self._results.update_metrics = self._update_metrics
-        if saved["left_out"]:
-            self._report_inexact_resume(
+        if lost := sorted(self._monitored.intersection(saved["left_out"])):
+            report_inexact(
+                f"a scheduler or early stopping monitors {lost[0]}, which lacks this epoch's "
+                "earlier batches. Log it as a tensor, not as a torchmetrics object",
+                certain=True,
+            )
+        elif saved["left_out"]:
+            report_inexact(
                 f"nothing monitors {', '.join(saved['left_out'])}: in this epoch it covers only "
                 "the batches after the restart"
             )
@@ -109,7 +122,7 @@ class EpochEnd:
             try:
                 hook(*arguments)
             except Exception as error:
-                self._report_inexact_resume(
+                self._report_inexact(
                     f"training does not need {title}.on_train_epoch_end, which ran without the "
                     f"batches of the saved epoch, raised {error!r} and was left. Save what it "
                     "collects in `on_save_checkpoint`"

@@ -329,6 +329,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
             state.epoch = state.global_step / (steps or state.max_steps)
             return
         self._check_global_batch(state)
+        self._check_generation(args, state.global_step % (steps or state.max_steps))
         if steps is None:
             self._return_to_pass(args, state)
         self._report_unrestored_state(args, evaluations, is_stream=steps is None)
@@ -376,6 +377,17 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         if position.saved["ranks"] == position.ranks and not continues_any():
             raise RestoreError(f"{text}. Either {advice}, or set {CONTINUE_VARIABLE}=1")
         info(f"{text}. To avoid that, {advice}", always=self._run.place.slot == 0)
+
+    def _check_generation(self, args: Any, steps_in_epoch: int) -> None:
+        """Refuse a resume between two uses of the completions that TRL has generated."""
+        uses = (getattr(args, "steps_per_generation", 1) or 1) * getattr(args, "num_iterations", 1)
+        is_within = steps_in_epoch * args.gradient_accumulation_steps % uses
+        if is_within and hasattr(self._trainer, "_buffered_inputs"):
+            self._run.loop.report_inexact(
+                "the next step uses completions that no snapshot has. Make "
+                "gradient_accumulation_steps a multiple of steps_per_generation * num_iterations",
+                certain=True,
+            )
 
     def _return_to_pass(self, args: Any, state: Any) -> None:
         """Continue a stream in its saved pass. The Trainer would skip all steps in the first."""

@@ -253,18 +253,24 @@ def run_job(folder, train, sampler, *, attached=True, fault=None):
     return steps, lines
 
 
-def train_with_two_loaders(network, *_):
+def train_with_two_loaders(network, folder, attached, use):
     accelerator = Accelerator(
         dataloader_config=DataLoaderConfiguration(use_stateful_dataloader=True)
     )
-    loaders = [torch.utils.data.DataLoader(network.data, 2) for _ in range(2)]
+    loaders = [torch.utils.data.DataLoader(network.data, 2, shuffle=True) for _ in range(2)]
     model, optimizer, first, second = accelerator.prepare(
         network, torch.optim.Adam(network.parameters()), *loaders
     )
-    with_accelerate.attach(accelerator, data=first)
-    for batch, other in zip(first, second, strict=False):
-        accelerator.backward(model(batch + other)["loss"])
-        optimizer.step()
+    if attached:
+        with_accelerate.attach(accelerator, data=first)
+    for _ in range(first.iteration, 3):
+        for batch, other in zip(first, second, strict=False):
+            rows = batch if use == "validation" else batch + other
+            optimizer.zero_grad()
+            accelerator.backward(model.train()(rows)["loss"])
+            optimizer.step()
+            if use == "validation":
+                model.eval()(other)
 
 
 class Noise(lightning.Callback):
@@ -460,11 +466,12 @@ class Carrying(transformers.Trainer):
     """Trains on each batch twice, if `reuses`."""
 
     reuses = False
+    _buffered_inputs = None
 
     def _prepare_inputs(self, inputs):
-        if not (self.reuses and self.state.global_step % 2):
-            self.buffered = [inputs]
-        return self.buffered[0]
+        if not (self.reuses and self.state.global_step % 2 and self._buffered_inputs):
+            self._buffered_inputs = [inputs]
+        return self._buffered_inputs[0]
 
 
 def train_with_subclass(network, folder, _, reuses):
@@ -474,6 +481,17 @@ def train_with_subclass(network, folder, _, reuses):
     trainer = Carrying(network, arguments, train_dataset=[{"labels": row} for row in network.data])
     trainer.reuses = reuses
     trainer.train(with_transformers.attach(trainer))
+
+
+def train_like_grpo(network, folder, attached, _):
+    arguments = transformers.TrainingArguments(
+        output_dir=str(folder), per_device_train_batch_size=2, max_steps=6, disable_tqdm=True
+    )
+    arguments.steps_per_generation = 1
+    arguments.num_iterations = 2
+    trainer = Carrying(network, arguments, train_dataset=[{"labels": row} for row in network.data])
+    trainer.reuses = True
+    trainer.train(with_transformers.attach(trainer) if attached else None)
 
 
 def train_on_a_stream(network, folder, attached, _):

@@ -465,6 +465,85 @@ def test_lightning_refuses_a_state_that_cannot_be_read(start):
         start(with_save_hooks, "job", calls=None, call_save_hooks=True)
 
 
+def test_lightning_refuses_a_resume_from_a_step_whose_hook_has_failed(start):
+    from outrider.snapshots import RestoreError
+
+    class FailsOnce(list):
+        def append(self, call):
+            super().append(call)
+            assert len(self) != 3
+
+    start(with_save_hooks, "job", 3, calls=FailsOnce(), call_save_hooks=True)
+    with pytest.raises(RestoreError, match="the module Module is lost: it cannot be read"):
+        start(with_save_hooks, "job", calls=[], call_save_hooks=True)
+    assert start(with_save_hooks, "job", calls=[], call_save_hooks=False)[0] == 2
+
+
+def with_monitor(folder, between_steps, monitor):
+    import lightning
+    import torch
+    import torchmetrics
+
+    from outrider.integrations.lightning import OutriderCallback
+
+    layers, data = network()
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            between_steps(self.global_step)
+            loss = self.layers(batch).square().mean()
+            self.mean(loss)
+            self.log_dict({"object": self.mean, "tensor": loss}, on_step=False, on_epoch=True)
+            return loss
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.Adam(self.parameters())
+            scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+            return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": monitor}
+
+    module = Module()
+    module.layers = layers
+    module.mean = torchmetrics.MeanMetric()
+    lightning.Trainer(
+        max_epochs=1,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=[OutriderCallback(save_every_steps=1)],
+    ).fit(module, torch.utils.data.DataLoader(data, 2))
+    return module.lr_schedulers().best
+
+
+def test_lightning_refuses_a_resume_that_loses_part_of_a_monitored_metric(start):
+    from outrider.snapshots import RestoreError
+
+    start(with_monitor, "job", 2, monitor="object")
+    with pytest.raises(RestoreError, match="monitors object, which lacks"):
+        start(with_monitor, "job", monitor="object")
+
+
+def test_lightning_restores_a_monitored_metric_on_a_device(start, monkeypatch):
+    import torch
+    from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultMetric
+
+    class OnDevice(torch.Tensor):
+        is_cpu = False
+
+        def cpu(self):
+            return self.as_subclass(torch.Tensor)
+
+    def update(metric, *arguments, plain=_ResultMetric.update):
+        plain(metric, *arguments)
+        if metric.is_tensor:
+            metric.value = metric.value.as_subclass(OnDevice)
+
+    monkeypatch.setattr(_ResultMetric, "update", update)
+    start(with_monitor, "job", 2, monitor="tensor")
+    best, steps = start(with_monitor, "job", monitor="tensor")
+    assert (best, steps) == (start(with_monitor, "whole", monitor="tensor")[0], [2, 3, 4])
+
+
 @pytest.mark.slow
 def test_lightning_restores_a_saved_hook_state_and_loses_it_only_on_request(start):
     from outrider.snapshots import RestoreError

@@ -145,11 +145,20 @@ def test_lightnings_swa_is_refused_before_the_first_step(scripts, tmp_path):
     assert (status, steps) == (1, []) and "in place of SWA" in lines[-1]
 
 
-@pytest.mark.slow
-def test_a_second_training_loader_of_accelerate_is_named(scripts, tmp_path):
-    _, lines = scripts.run_job(
-        tmp_path, scripts.train_with_two_loaders, None, fault=("in a step", 2)
-    )
+def test_accelerate_is_refused_if_a_second_training_loader_starts_over(scripts, tmp_path):
+    job = (scripts.train_with_two_loaders, "training")
+    with pytest.raises(AssertionError, match=r"second prepared loader .* OUTRIDER_CONTINUE"):
+        scripts.run_job(tmp_path, *job, fault=("in a step", 2))
+
+
+@pytest.mark.slow(quick=["validation-2"])
+@pytest.mark.parametrize(("use", "step"), [("validation", 2), ("training", 4)])
+def test_accelerate_goes_on_if_a_second_loader_changes_no_step(
+    scripts, undisturbed, tmp_path, use, step
+):
+    job = (scripts.train_with_two_loaders, use)
+    steps, lines = scripts.run_job(tmp_path, *job, fault=("in a step", step))
+    assert steps == undisturbed(*job), lines
     assert any("another prepared loader loses its position" in line for line in lines), lines
 
 
@@ -208,7 +217,14 @@ def test_state_that_the_frameworks_own_checkpoint_has_is_kept(
 @pytest.mark.parametrize("reuses", [False, True])
 def test_batches_that_a_trainer_carries_across_steps_are_named(scripts, tmp_path, reuses):
     _, lines = scripts.run_job(tmp_path, scripts.train_with_subclass, reuses)
-    assert any("Carrying uses the tensors in `buffered`" in line for line in lines) == reuses
+    assert any("Carrying uses the tensors in `_buffered" in line for line in lines) == reuses
+
+
+def test_a_resume_between_two_uses_of_a_generation_is_refused(scripts, undisturbed, tmp_path):
+    job = (scripts.train_like_grpo, None)
+    with pytest.raises(AssertionError, match="multiple of steps_per_generation"):
+        scripts.run_job(tmp_path / "within", *job, fault=("in a step", 3))
+    assert scripts.run_job(tmp_path, *job, fault=("in a step", 2))[0] == undisturbed(*job)
 
 
 def test_accelerate_continues_its_epoch_on_more_ranks(scripts, tmp_path):
