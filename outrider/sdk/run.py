@@ -360,6 +360,8 @@ class Run:
         step = progress.boundary.step
         if self._folder is None or self.not_saved or progress.failure or self._last_saved >= step:
             return
+        if not self.plan.saves_at_end:
+            self._steps.make_held_copies()
         self._last_saved = step
         self._step_to_write = None
         self._steps.publish_state("final")

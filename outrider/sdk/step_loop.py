@@ -75,6 +75,9 @@ class StepLoop:
         self._is_graph_captured = False
         #: The last step is in a snapshot, which still needs its RNG and loader state.
         self._publishes = False
+        #: The last step's copies, while they wait for the update of an average.
+        self._held_copies: Callable[[], None] | None = None
+        self._loop.before_fetch = self.make_held_copies
         self._has_stepped = False
         self._optimizer_ran = False
         self._idle_steps_checked = _IDLE_STEPS_FIRST
@@ -118,12 +121,14 @@ class StepLoop:
         """Stop observing the script's objects."""
         for remove in self._hooks:
             remove()
+        self._held_copies = None
         self._loop.close()
         self.changes.close()
         self._compute_timer.stop()
 
     def begin(self) -> None:
         """Record that a step begins."""
+        self.make_held_copies()
         self._budget.count(self._begin)
 
     def _begin(self) -> None:
@@ -200,6 +205,7 @@ class StepLoop:
 
     def set_phase(self, name: cells.Phase) -> None:
         """Record a phase; copy the last step if an evaluation begins."""
+        self.make_held_copies()
         now = time.monotonic_ns()
         if name == "train" and not self._progress.training:
             self._enter_train(now)
@@ -319,6 +325,27 @@ class StepLoop:
                 self._progress.boundary = self._progress.boundary._replace(probe=self._probe())
             except Exception as error:  # the script's own code
                 warn_once("probe", f"probe failed, snapshots are saved without it: {error!r}")
+        copies = partial(self._make_copies, step, due=due, common=common)
+        if not self._loop.framework and self._state.has_masters and self._state.has_averages:
+            self._held_copies = copies
+        else:
+            copies()
+
+    def make_held_copies(self) -> None:
+        """Copy an engine's last step, now that the script has updated the averages after it."""
+        if (copies := self._held_copies) is None or os.getpid() != self._pid:
+            return
+        self._held_copies = None
+        try:
+            if (stamp := self._progress.boundary.stamp) is not None:
+                stamp.renew_extra(self._state.tensor_groups())
+            self._budget.count(copies)
+        except SnapshotError as error:
+            self._copier.stop(str(error))
+        except Exception as error:  # monitoring must not stop the training
+            warn_once("copies", f"error in copying, training continues: {error!r}")
+
+    def _make_copies(self, step: int, *, due: bool, common: bool) -> None:
         if due and not self._copier.not_saved and not self._progress.ending:
             self._budget.exclude(partial(self._save, step, common=common))
         if self._copier.changes_between_steps:

@@ -13,12 +13,13 @@ from torch.optim.swa_utils import AveragedModel
 
 import outrider
 from outrider.sdk.state import between_steps
+from outrider.sdk.state.training_state import TrainingState
 
 pytestmark = pytest.mark.real
 
 
 def training(change, where, fault=None, **options):
-    """Return three epochs of three steps, with a change after the sixth."""
+    """Return three epochs of three steps, with a change after the sixth or after each."""
 
     def train(record):
         torch.manual_seed(0)
@@ -47,6 +48,8 @@ def training(change, where, fault=None, **options):
                     optimizer.zero_grad()
                     (model(batch) - batch).square().mean().backward()
                     optimizer.step()
+                if where == "after each step":
+                    change(s)
                 at("after a step")
             at("after an epoch")
         record([x.tolist() for part in (model, s.extra["swa"]) for x in part.state_dict().values()])
@@ -114,6 +117,14 @@ def test_a_resume_that_lacks_the_change_is_refused(tmp_path, monkeypatch, change
         again = training(change, "after a step")
         assert attempt(tmp_path, again, 3)[0] == 1
         assert attempt(tmp_path, again, 4, OUTRIDER_CONTINUE="1")[0] == 0
+
+
+@pytest.mark.parametrize("where", ["after each step", "after an epoch"])
+def test_a_snapshot_of_master_weights_has_the_average_of_its_step(tmp_path, monkeypatch, where):
+    monkeypatch.setattr(TrainingState, "has_masters", True)
+    status, state, lines = resumed(tmp_path, average, where, from_disk=True)
+    assert (status, state) == attempt(tmp_path / "whole", training(average, where))[:2]
+    assert "restored step 5" in lines[0] and not any("exact" in x for x in lines[1:])
 
 
 def test_a_resume_that_lacks_a_value_of_extra_is_refused(tmp_path):

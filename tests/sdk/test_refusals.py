@@ -239,6 +239,48 @@ def test_a_second_loader_whose_order_would_be_lost_is_refused(tmp_path, kind, or
     assert any("second loader" in line for line in lines) == (is_refused or kind is DataLoader)
 
 
+@pytest.mark.parametrize("shares_data", [False, True])
+def test_a_second_shuffled_loader_in_zip_is_refused(tmp_path, shares_data):
+    def batches(s):
+        second = DataLoader(s.loader.dataset if shares_data else torch.ones(8, 1), 2, shuffle=True)
+        return map(sum, zip(s.loader, second, strict=True))
+
+    count, message = refusal(attempt(tmp_path, script(batches=batches)))
+    assert count == 2 and "the second loader of the loop" in message
+    assert attempt(tmp_path / "on", script(batches=batches), OUTRIDER_CONTINUE="1")[0] == 0
+
+
+@pytest.mark.parametrize("form", ["second in zip", "first in zip", "one iterator"])
+def test_a_second_loader_in_extra_resumes_exactly(tmp_path, form):
+    def prepare(s):
+        s.second = s.options["extra"] = StatefulDataLoader(torch.rand(24, 1), 2, shuffle=True)
+
+    def batches(s):
+        pair = [s.loader, iter(s.second) if form == "one iterator" else s.second]
+        is_first = form == "first in zip"
+        for _ in s.run.epochs(3) if is_first else range(3):
+            yield from map(sum, zip(*pair[:: -1 if is_first else 1], strict=False))
+
+    parts = {"prepare": prepare, "batches": batches, "epochs": 1}
+    steps, _ = killed_at(tmp_path, [6, 10], **parts)
+    assert steps == killed_at(tmp_path / "whole", [], **parts)[0]
+
+
+@pytest.mark.parametrize("place", ["evaluation", "stream"])
+def test_a_shuffled_loader_in_an_evaluation_or_in_the_stream_is_not_refused(tmp_path, place):
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            yield from DataLoader(torch.ones(4, 1), shuffle=True)
+
+    def prepare(s):
+        s.rows = iter(Stream())
+        s.loader = DataLoader(Stream()) if place == "stream" else s.loader
+
+    train = script(prepare, between=torch.no_grad()(lambda s: next(s.rows, None)))
+    status, _, lines = attempt(tmp_path, train)
+    assert status == 0 and not any("second loader" in line for line in lines), lines
+
+
 def test_a_loop_that_skips_without_saying_so_trains_no_wrong_batch(tmp_path):
     def batches(s):
         return itertools.islice(s.loader, s.run.next_step % 4, None)

@@ -141,6 +141,7 @@ class LoopState:
     Attributes:
         framework: the loop is a framework's, which goes to the saved batch by itself.
         repeats_gap: the framework runs again what followed the saved step.
+        before_fetch: called when the script asks for a batch.
         counted_epoch: what `Run.epochs` has yielded last.
         orders: of the passes of a plain loader, or of a framework's that is not observed.
         unattached: saved with each step for `UnsavedState`.
@@ -165,6 +166,7 @@ class LoopState:
         self._count = count
         self.framework = False
         self.repeats_gap = False
+        self.before_fetch: Callable[[], None] = lambda: None
         self.counted_epoch: int | None = None
         self.orders: list[Order] = []
         self.unattached: dict[str, str] = {}
@@ -347,6 +349,7 @@ class LoopState:
 
     def fetching(self) -> None:
         """Note that the script asks for a batch."""
+        self.before_fetch()
         self._count(lambda: self.guarded(self._reach, "fetch"))
 
     def step_begins(self) -> None:
@@ -559,6 +562,15 @@ class LoopState:
             self._state.load_small(small, small)
             self.at_saved_step(self._held_back)
 
+    def rewind_loaders(self) -> None:
+        """Set back the loaders in `extra`, before `zip` makes their next iterators."""
+        small = self._resume.end.get("small", {}) if self._resume is not None else {}
+        for name, loader in self._state.others["extra"].items():
+            if ("extra", name) in small and loader_hooks.can_observe(loader):
+                loader._initial_iter_for_state_dict = True  # the script may hold an unused iterator
+                changed = _changed(small, self._state.small.capture())
+                self._state.load_small(changed, [("extra", name)])
+
     def keep_own(self, before: Moment, position: Any) -> None:
         """Set again what the script had loaded from its own checkpoint of the restored step.
 
@@ -758,7 +770,6 @@ class LoopState:
 
         The others may have been changed on purpose after the restore.
         """
-        self._generators.apply({**resume.end.get("random", {}), **moment.random})
         small = {**resume.end.get("small", {}), **moment.small}
         keys = set(moment.small)
         if self.passes is not None and self.passes.skipped:
@@ -771,9 +782,11 @@ class LoopState:
         elif self._state.scheduler_step() != self._scheduler_step:
             keys |= {key for key in small if key[0] != "extra"}
         self._before_head = None
-        self._state.load_small(small, keys)
-        rates = {key: frozen for key, frozen in small.items() if key[0] == "optimizer"}
-        if not self.framework and _changed(rates, self._state.small.capture()):
+        # A loader that loads a state leaves its iterator, and draws a seed when it is next read.
+        self._state.load_small(_changed(small, self._state.small.capture()), keys)
+        differing = {kind for kind, _ in _changed(small, self._state.small.capture())}
+        self._generators.apply({**resume.end.get("random", {}), **moment.random})
+        if not self.framework and "optimizer" in differing:
             self.report_inexact(
                 "the script has changed the optimizer's settings since restore() on purpose. If "
                 "code at the head of an epoch ran a second time, use `for epoch in run.epochs(N)`"

@@ -40,6 +40,10 @@ class Loop(Protocol):
         """Note that the script had only peeked at the saved pass, and begins it again."""
         ...
 
+    def rewind_loaders(self) -> None:
+        """Set back other loaders, of which passes without batches have made iterators."""
+        ...
+
     def pass_begins(self, *, in_place_of_rest: bool = False) -> None:
         """Note a new pass; `in_place_of_rest`: the script did not return to the saved one."""
         ...
@@ -389,6 +393,8 @@ class Passes(OrderOnly):
             self._was_behind = behind
             self.skipped = self.gave_nothing = True
             return iter(())
+        if self.skipped:
+            self.loop.rewind_loaders()
         random = self.generators.capture()
         iterator = self._rebuild(saved)
         is_later = shift > 0 or (self.divided == 0 and self._is_at_end())

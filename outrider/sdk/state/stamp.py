@@ -75,9 +75,19 @@ class StateStamp:
 
     def __init__(self, groups: Sequence[TensorGroup], *, samples: bool = True) -> None:
         self.layout = [(_addresses(group.tensors), group.tables) for group in groups]
+        self._roles = [group.role for group in groups]
         self._versions = [_versions(group) for group in groups]
         self._samples = [sample for group in groups if samples for sample in _samples(group)]
         self.before_optimizer = ""
+
+    def renew_extra(self, groups: Sequence[TensorGroup] | None) -> None:
+        """Take the tensors in `extra` as they are now; None: until then they may be written."""
+        for index, role in enumerate(self._roles):
+            if role == "extra" and groups is None:
+                self._versions[index] = []
+            elif role == "extra" and groups is not None:
+                self.layout[index] = (_addresses(groups[index].tensors), ())
+                self._versions[index] = _versions(groups[index])
 
     def why_replaced(self, groups: Sequence[TensorGroup], ignored: Iterable[Role] = ()) -> str:
         """Compare the addresses with those of the live tensors."""

@@ -384,8 +384,7 @@ class TrainingState:
         self._listed = [
             TensorGroup("trained", list(trained.values())),
             TensorGroup("untrained" if trained else "trained", list(others["model"].values())),
-            # An engine's step ends with its optimizer, so an average can only follow it.
-            TensorGroup("extra", list(others["extra"].values()), (), self.has_masters),
+            TensorGroup("extra", list(others["extra"].values())),
         ]
         members = []
         for key, root in self._modules().items():
@@ -424,7 +423,7 @@ class TrainingState:
             groups.append(TensorGroup("moments", tensors_in(states), tables))
         shared = [name for name, is_shared in list(self._shares_tensors.items()) if is_shared]
         live = tensors_in(self.others["extra"][name].state_dict() for name in shared)
-        return [*groups, TensorGroup("extra", live, (), self.has_masters or are_small(live))]
+        return [*groups, TensorGroup("extra", live, (), are_small(live))]
 
     def stamp(self, small: SmallValues, *, samples: bool = True) -> StateStamp:
         """Return the stamp of the step that has just ended, whose small objects are given."""
@@ -432,7 +431,10 @@ class TrainingState:
             key = ("extra", name)
             if not (key in small or key in self._tensors or name in self._shares_tensors):
                 self._shares_tensors[name] = _returns_live_tensors(stateful)
-        return StateStamp(self.tensor_groups(), samples=samples)
+        stamp = StateStamp(self.tensor_groups(), samples=samples)
+        if self.has_masters:  # an engine's step ends with its optimizer: an average can only follow
+            stamp.renew_extra(None)
+        return stamp
 
     def _fragments_of(self, optimizer: AttachedOptimizer) -> list[Fragment]:
         try:

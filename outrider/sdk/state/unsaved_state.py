@@ -10,6 +10,7 @@ average before its first change. Values on a device are compared once they have 
 
 import collections
 import contextlib
+import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ from outrider.sdk.state.script_objects import (
 )
 from outrider.sdk.state.tensor_samples import TensorSample, is_readable, numbers_of
 from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.watch.loader_time import iterators_since
 
 #: Objects are compared after 2, 4, 8, .. steps, then every so many, and at their first write.
 _INTERVAL: Final = 64
@@ -85,7 +87,7 @@ class UnsavedState:
         self._generators = generators
         self.covered: list[object] = []
         self.refusal = ""
-        self._steps_done = 0
+        self._steps_done = self._first_step_ns = 0
         self._watched: list[_Watched] = []
         #: Some of their tensors and counts of writes, until one is written.
         self._counts: list[tuple[weakref.ref[Any], int]] = []
@@ -133,10 +135,12 @@ class UnsavedState:
         try:
             self._check_gap(is_training=is_training)
             if searches and not steps_done:
+                self._first_step_ns = time.monotonic_ns()
                 self._check_start()
             elif searches and steps_done == 1:
                 # A stream makes its generator again when it is replayed, and so may such a loop.
                 found = list(filter(self._starts_over, self._search(in_data_sets=False)))
+                found += self._hidden_iterators(found)
                 self._watched = [*map(self._watch, found), *self._watch_buffers()]
             elif self._is_written() or steps_done.bit_count() == 1 or not steps_done % _INTERVAL:
                 self._watched = list(filter(_is_unchanged, self._watched))
@@ -154,12 +158,29 @@ class UnsavedState:
         if found.kind != "iterator":
             return found.kind != "generator" or not self._state.skips_batches
         first = getattr(self._state.data, "dataset", None)
-        if first is None or first is found.value._dataset:
-            return False
+        return not (
+            first is None or first is found.value._dataset or self._is_restored(found.value)
+        )
+
+    def _hidden_iterators(self, known: list[ScriptObject]) -> list[ScriptObject]:
+        """Return those of shuffled second loaders that no variable holds, as in `zip(a, b)`."""
+        own = getattr(self._state.data, "sampler", None)
+        return [
+            ScriptObject("", "iterator", iterator)
+            for iterator in iterators_since(self._first_step_ns)
+            if own is not None
+            and not self._state.skips_batches
+            and "Random" in _sampler_type(iterator)
+            and _sampler_of(iterator) is not own
+            and not self._is_restored(iterator)
+            and all(found.value is not iterator for found in known)
+        ]
+
+    def _is_restored(self, iterator: Any) -> bool:
         extra = self._state.others["extra"].values()
-        is_attached = any(getattr(x, "_iterator", None) is found.value for x in extra)
-        sampler = _sampler_type(found.value)
-        return not is_attached or ("Random" in sampler and not sampler.startswith("torchdata."))
+        is_attached = any(getattr(x, "_iterator", None) is iterator for x in extra)
+        sampler = _sampler_type(iterator)
+        return is_attached and ("Random" not in sampler or sampler.startswith("torchdata."))
 
     def _check_gap(self, *, is_training: bool) -> None:
         before, self._at_step_end = self._at_step_end, None
@@ -184,8 +205,8 @@ class UnsavedState:
 
     def _report(self, name: str, advice: str) -> None:
         if self._steps_done <= _LAST_REFUSED_STEP:
-            self.refusal = advice
-        else:
+            self.refusal = advice if name else run_identity.unless_continued(advice)
+        elif name:  # else it has rested for some steps, as the loader of an evaluation does
             self._changed[name] = advice
             warn_once(advice, f"{advice}. Until then, a restart is refused")
 
@@ -246,8 +267,9 @@ class UnsavedState:
         name = found.name
         if found.kind == "iterator":
             return (
-                f"the second loader of `{name}` starts over after a restart: put it in `extra`, as "
-                "a StatefulDataLoader with `shuffle=True` in place of a random sampler"
+                f"the second loader of {f'`{name}`' if name else 'the loop'} starts over after a "
+                "restart: put it in `extra`, as a StatefulDataLoader with `shuffle=True` in place "
+                "of a random sampler, and take the epochs from `run.epochs`"
             )
         key = name.rpartition(".")[2].partition("[")[0]
         what: dict[Kind, str] = {
@@ -349,8 +371,12 @@ def _generator_reader(generator: Any) -> Callable[[], _Reading | None]:
     return read
 
 
+def _sampler_of(iterator: Any) -> Any:
+    return getattr(iterator._index_sampler, "sampler", iterator._index_sampler)
+
+
 def _sampler_type(iterator: Any) -> str:
-    kind = type(getattr(iterator._index_sampler, "sampler", iterator._index_sampler))
+    kind = type(_sampler_of(iterator))
     return f"{kind.__module__}.{kind.__name__}"
 
 

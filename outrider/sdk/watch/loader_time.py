@@ -5,8 +5,10 @@ its GPU. The method is replaced in its class, once; torchdata's loader calls it 
 """
 
 import collections
+import sys
 import threading
 import time
+import weakref
 from typing import Any, Final
 
 from outrider.sdk import torch_patches
@@ -22,6 +24,8 @@ Fetch = tuple[int, int]
 class _Thread(threading.local):
     def __init__(self) -> None:
         self.fetches: collections.deque[Fetch] = collections.deque(maxlen=_FETCHES_MAX)
+        #: For each of them its iterator; None: gradients were off, as in an evaluation.
+        self.iterators: collections.deque[Any] = collections.deque(maxlen=_FETCHES_MAX)
 
 
 _thread = _Thread()
@@ -45,6 +49,13 @@ def fetches_since(since_ns: int) -> list[Fetch]:
     return found
 
 
+def iterators_since(since_ns: int) -> list[Any]:
+    """Return the iterators of those fetches that still exist, and may feed the training."""
+    sources = dict(zip(_thread.fetches, _thread.iterators, strict=False))
+    found = (source() for fetch in fetches_since(since_ns) if (source := sources[fetch]))
+    return list({id(iterator): iterator for iterator in found if iterator is not None}.values())
+
+
 def seconds_after(fetches: list[Fetch], since_ns: int) -> float:
     """Return how much of the fetches' time lies after a moment."""
     return sum(end - max(begin, since_ns) for begin, end in fetches if end > since_ns) * 1e-9
@@ -57,6 +68,8 @@ def _timed(plain: Function) -> Function:
         batch = plain(iterator)
         end = last_end_ns = time.monotonic_ns()
         _thread.fetches.append((begin, end))
+        has_gradients = sys.modules["torch"].is_grad_enabled()
+        _thread.iterators.append(weakref.ref(iterator) if has_gradients else None)
         return batch
 
     return fetch
