@@ -32,7 +32,8 @@ class EpochEnd:
         self.has_batches = False
         #: Restored metrics that the module has not logged again yet, by Lightning's key.
         self._pending: dict[str, StateDict] = {}
-        monitors = [x.monitor for x in trainer.lr_scheduler_configs if x.interval == "epoch"]
+        configs = trainer.lr_scheduler_configs
+        monitors = [x.monitor for x in configs if x.reduce_on_plateau and x.interval == "epoch"]
         monitors += [x.monitor for x in trainer.callbacks if isinstance(x, EarlyStopping)]
         #: Metrics that decide the learning rate or the end of the training.
         self._monitored = {name for x in monitors if x for name in (x, x.removesuffix("_epoch"))}

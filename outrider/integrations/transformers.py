@@ -380,9 +380,11 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
 
     def _check_generation(self, args: Any, steps_in_epoch: int) -> None:
         """Refuse a resume between two uses of the completions that TRL has generated."""
-        uses = (getattr(args, "steps_per_generation", 1) or 1) * getattr(args, "num_iterations", 1)
-        is_within = steps_in_epoch * args.gradient_accumulation_steps % uses
-        if is_within and hasattr(self._trainer, "_buffered_inputs"):
+        uses = math.prod(
+            getattr(args, x, 1) or 1 for x in ("steps_per_generation", "num_iterations")
+        )
+        batches = steps_in_epoch * args.gradient_accumulation_steps
+        if hasattr(self._trainer, "_buffered_inputs") and batches % uses:
             self._run.loop.report_inexact(
                 "the next step uses completions that no snapshot has. Make "
                 "gradient_accumulation_steps a multiple of steps_per_generation * num_iterations",

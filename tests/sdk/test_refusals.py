@@ -18,7 +18,7 @@ import torch
 from sdk_fakes import until
 from support.forked_attempts import attempt, kill_after_copy, start
 from torch.utils.data import DataLoader
-from torchdata.stateful_dataloader import StatefulDataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader, sampler
 
 import outrider
 from outrider.snapshots import writer
@@ -279,6 +279,22 @@ def test_a_shuffled_loader_in_an_evaluation_or_in_the_stream_is_not_refused(tmp_
     train = script(prepare, between=torch.no_grad()(lambda s: next(s.rows, None)))
     status, _, lines = attempt(tmp_path, train)
     assert status == 0 and not any("second loader" in line for line in lines), lines
+
+
+def test_loaders_that_are_saved_in_other_ways_are_no_second_ones(tmp_path):
+    class Holder:
+        def __init__(self):
+            self.loader = StatefulDataLoader(torch.ones(8, 1), 2, shuffle=True)
+            self.state_dict = self.loader.state_dict
+            self.load_state_dict = self.loader.load_state_dict
+
+    def prepare(s):
+        order = sampler.BatchSampler(sampler.RandomSampler(range(8)), 2, drop_last=False)
+        s.loader = StatefulDataLoader(s.loader.dataset, batch_sampler=order)
+        s.holder = s.options["extra"] = Holder()
+
+    train = script(prepare, batches=lambda s: map(sum, zip(s.loader, s.holder.loader, strict=True)))
+    assert attempt(tmp_path, train)[0] == 0
 
 
 def test_a_loop_that_skips_without_saying_so_trains_no_wrong_batch(tmp_path):

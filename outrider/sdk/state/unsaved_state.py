@@ -18,13 +18,14 @@ from functools import partial
 from typing import Any, Final
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.state import run_identity
+from outrider.sdk.state import loader_hooks, run_identity
 from outrider.sdk.state.frozen import freeze
 from outrider.sdk.state.generator_state import GeneratorState
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.script_objects import (
     Kind,
     ScriptObject,
+    attributes_of,
     held_values,
     saved_storages,
     storage_of,
@@ -158,29 +159,28 @@ class UnsavedState:
         if found.kind != "iterator":
             return found.kind != "generator" or not self._state.skips_batches
         first = getattr(self._state.data, "dataset", None)
-        return not (
-            first is None or first is found.value._dataset or self._is_restored(found.value)
-        )
+        if first is None or first is found.value._dataset:
+            return False
+        extra = self._state.others["extra"].values()
+        is_attached = any(getattr(x, "_iterator", None) is found.value for x in extra)
+        sampler = _sampler_type(found.value)
+        return not is_attached or ("Random" in sampler and not sampler.startswith("torchdata."))
 
     def _hidden_iterators(self, known: list[ScriptObject]) -> list[ScriptObject]:
         """Return those of shuffled second loaders that no variable holds, as in `zip(a, b)`."""
-        own = getattr(self._state.data, "sampler", None)
+        data = self._state.data
+        if self._state.skips_batches or not loader_hooks.can_observe(data):
+            return []
+        # An object in `extra` answers for the loaders and iterators that it holds.
+        held = (x for item in self._state.others["extra"].values() for x in _members(item))
+        others = {*map(id, held), id(data._iterator), *(id(found.value) for found in known)}
         return [
             ScriptObject("", "iterator", iterator)
             for iterator in iterators_since(self._first_step_ns)
-            if own is not None
-            and not self._state.skips_batches
-            and "Random" in _sampler_type(iterator)
-            and _sampler_of(iterator) is not own
-            and not self._is_restored(iterator)
-            and all(found.value is not iterator for found in known)
+            if "Random" in _sampler_type(iterator)
+            and _sampler_of(iterator) is not data.sampler
+            and others.isdisjoint((id(iterator), id(iterator._index_sampler)))
         ]
-
-    def _is_restored(self, iterator: Any) -> bool:
-        extra = self._state.others["extra"].values()
-        is_attached = any(getattr(x, "_iterator", None) is iterator for x in extra)
-        sampler = _sampler_type(iterator)
-        return is_attached and ("Random" not in sampler or sampler.startswith("torchdata."))
 
     def _check_gap(self, *, is_training: bool) -> None:
         before, self._at_step_end = self._at_step_end, None
@@ -205,7 +205,7 @@ class UnsavedState:
 
     def _report(self, name: str, advice: str) -> None:
         if self._steps_done <= _LAST_REFUSED_STEP:
-            self.refusal = advice if name else run_identity.unless_continued(advice)
+            self.refusal = advice if name else self.refusal or run_identity.unless_continued(advice)
         elif name:  # else it has rested for some steps, as the loader of an evaluation does
             self._changed[name] = advice
             warn_once(advice, f"{advice}. Until then, a restart is refused")
@@ -369,6 +369,11 @@ def _generator_reader(generator: Any) -> Callable[[], _Reading | None]:
         return {"state": frozen}
 
     return read
+
+
+def _members(value: object) -> list[object]:
+    inner = list(attributes_of(value).values())
+    return inner + [x for member in inner for x in attributes_of(member).values()]
 
 
 def _sampler_of(iterator: Any) -> Any:
