@@ -25,13 +25,12 @@ from outrider.sdk.save.snapshotter import RankContext, Snapshotter
 from outrider.sdk.save.writer_threads import SnapshotWriter
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.side_thread import SideThread
-from outrider.sdk.state import run_identity
+from outrider.sdk.state import loader_time, run_identity
 from outrider.sdk.state.loop_state import LoopState
 from outrider.sdk.state.randomness import RandomGenerators, SeedSource
 from outrider.sdk.state.state_check import StateHolders
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.state.unsaved_state import UnsavedState
-from outrider.sdk.watch import loader_time
 from outrider.sdk.watch.anomalous_steps import AnomalousSteps
 from outrider.sdk.watch.failures import SigtermListener
 from outrider.sdk.watch.progress import RankProgress

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from outrider.sdk.watch import loader_time
+from outrider.sdk.state import loader_time
 from outrider.sdk.watch.progress import to_number
 
 

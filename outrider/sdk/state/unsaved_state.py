@@ -21,6 +21,7 @@ from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import loader_hooks, run_identity
 from outrider.sdk.state.frozen import freeze
 from outrider.sdk.state.generator_state import GeneratorState
+from outrider.sdk.state.loader_time import iterators_since
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.script_objects import (
     Kind,
@@ -33,7 +34,6 @@ from outrider.sdk.state.script_objects import (
 )
 from outrider.sdk.state.tensor_samples import TensorSample, is_readable, numbers_of
 from outrider.sdk.state.training_state import TrainingState
-from outrider.sdk.watch.loader_time import iterators_since
 
 #: Objects are compared after 2, 4, 8, .. steps, then every so many, and at their first write.
 _INTERVAL: Final = 64

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from outrider.protocol import cells, progress_page
 from outrider.sdk.devices.device import StreamEvents
 from outrider.sdk.log import warn_once
-from outrider.sdk.watch import loader_time
+from outrider.sdk.state import loader_time
 
 _DATA_SECONDS: Final = cells.METRICS.index("data_s")
 #: Far more steps than a launch queue holds. Phases alone can come without end.

@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple
 from outrider.protocol import cells, progress_page
 from outrider.sdk.devices.device import StreamEvents
 from outrider.sdk.log import warn_once
+from outrider.sdk.state import loader_time
 from outrider.sdk.state.small_objects import SmallValues
 from outrider.sdk.state.stamp import StateStamp
-from outrider.sdk.watch import loader_time
 from outrider.sdk.watch.device_progress import DeviceProgress, QueuedPhase, QueuedStep
 from outrider.sdk.watch.failures import StepFailure
 
