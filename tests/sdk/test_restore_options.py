@@ -255,7 +255,7 @@ def test_files_follow_the_umask_and_hold_no_argument(tmp_path, umask):
     assert not said(lines, "MADEUP") and not said(lines, "ROTATED")
 
 
-def test_a_value_in_extra_that_stops_being_plain_costs_only_itself(tmp_path):
+def test_a_value_in_extra_that_stops_being_plain_is_refused_or_costs_only_itself(tmp_path):
     def train(record):
         extra = {"best": None, "count": 0}
         model = torch.nn.Linear(1, 1)
@@ -267,5 +267,7 @@ def test_a_value_in_extra_that_stops_being_plain_costs_only_itself(tmp_path):
                 optimizer.step()
                 extra.update(best=tmp_path, count=7)
 
-    assert said(attempt(tmp_path, train)[2], "`extra['best']`", "is not saved")
-    assert attempt(tmp_path, train)[:2] == (0, [7])
+    assert said(attempt(tmp_path, train)[2], "`extra['best']`", "could not be saved")
+    status, found, lines = attempt(tmp_path, train)
+    assert status != 0 and not found and said(lines, "`extra['best']`", "OUTRIDER_CONTINUE")
+    assert attempt(tmp_path, train, OUTRIDER_CONTINUE="1")[:2] == (0, [7])
