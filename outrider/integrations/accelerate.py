@@ -26,7 +26,7 @@ from outrider.sdk.state.passes import OrderOnly
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra, extra_objects
 from outrider.sdk.state.randomness import LoaderState, RandomGenerators
 from outrider.sdk.state.rng_state import TorchState
-from outrider.sdk.state.sample_order import own_generators
+from outrider.sdk.state.sample_order import has_random_sampler, own_generators
 from outrider.sdk.state.stamp import tensors_in
 from outrider.sdk.state.training_state import detached
 
@@ -353,10 +353,10 @@ class _OtherLoaders:
         self._evaluations = 0
 
     def count_batches(self, saved: Iterable[object]) -> None:
-        """Count the fetches of the loaders that are not among the `saved` objects."""
+        """Count the fetches of the loaders that `saved` lacks, or whose state lacks their order."""
         known = set(map(id, saved))
         for index, loader in enumerate(self._loaders()):
-            if id(loader) not in known:
+            if id(loader) not in known or has_random_sampler(loader.base_dataloader):
                 call_before(loader, "begin", functools.partial(self._begins, index))
                 call_before(loader, _fetch_method(loader), functools.partial(self._fetch, index))
 

@@ -257,12 +257,15 @@ def train_with_two_loaders(network, folder, attached, use):
     accelerator = Accelerator(
         dataloader_config=DataLoaderConfiguration(use_stateful_dataloader=True)
     )
-    loaders = [torch.utils.data.DataLoader(network.data, 2, shuffle=True) for _ in range(2)]
+    shuffles = (True, use != "in extra, in order")
+    loaders = [torch.utils.data.DataLoader(network.data, 2, shuffle=x) for x in shuffles]
     model, optimizer, first, second = accelerator.prepare(
         network, torch.optim.Adam(network.parameters()), *loaders
     )
     if attached:
-        with_accelerate.attach(accelerator, data=first)
+        with_accelerate.attach(
+            accelerator, data=first, extra={"b": second} if "extra" in use else None
+        )
     for _ in range(first.iteration, 3):
         for batch, other in zip(first, second, strict=False):
             rows = batch if use == "validation" else batch + other

@@ -145,14 +145,17 @@ def test_lightnings_swa_is_refused_before_the_first_step(scripts, tmp_path):
     assert (status, steps) == (1, []) and "in place of SWA" in lines[-1]
 
 
-def test_accelerate_is_refused_if_a_second_training_loader_starts_over(scripts, tmp_path):
-    job = (scripts.train_with_two_loaders, "training")
+@pytest.mark.parametrize("use", ["training", "in extra"])
+def test_accelerate_is_refused_if_a_second_training_loader_starts_over(scripts, tmp_path, use):
+    job = (scripts.train_with_two_loaders, use)
     with pytest.raises(AssertionError, match=r"second prepared loader .* OUTRIDER_CONTINUE"):
         scripts.run_job(tmp_path, *job, fault=("in a step", 2))
 
 
 @pytest.mark.slow(quick=["validation-2"])
-@pytest.mark.parametrize(("use", "step"), [("validation", 2), ("training", 4)])
+@pytest.mark.parametrize(
+    ("use", "step"), [("validation", 2), ("training", 4), ("in extra, in order", 3)]
+)
 def test_accelerate_goes_on_if_a_second_loader_changes_no_step(
     scripts, undisturbed, tmp_path, use, step
 ):

@@ -22,12 +22,20 @@ Order = dict[str, RandomState]
 
 def own_generators(loader: Any) -> list[Any]:
     """Return the torch generators of a loader and of the samplers in it."""
-    found: dict[int, Any] = {}
+    found = (getattr(holder, "__dict__", {}).get("generator") for holder in _with_samplers(loader))
+    generators = {id(x): x for x in found if type(x).__name__ == "Generator"}
+    return [generator for generator in generators.values() if hasattr(generator, "get_state")]
+
+
+def has_random_sampler(loader: Any) -> bool:
+    """Return whether a loader has one of the samplers that draw their order."""
+    return any("Random" in type(holder).__name__ for holder in _with_samplers(loader)[1:])
+
+
+def _with_samplers(loader: Any) -> list[Any]:
     holders = [loader]
     for holder in holders:
         attributes = getattr(holder, "__dict__", {})
-        if type(generator := attributes.get("generator")).__name__ == "Generator":
-            found[id(generator)] = generator
         inner = [attributes.get(name) for name in ("sampler", "batch_sampler")]
         inner.append(getattr(attributes.get("dataset"), "_sampler", None))  # Lightning's wrapper
         holders += [
@@ -35,7 +43,7 @@ def own_generators(loader: Any) -> list[Any]:
             for holder in inner
             if holder is not None and all(holder is not x for x in holders)
         ]
-    return [generator for generator in found.values() if hasattr(generator, "get_state")]
+    return holders
 
 
 class _Sampler:
