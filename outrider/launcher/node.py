@@ -18,7 +18,6 @@ from typing import Any, Final, assert_never
 import msgspec
 from msgspec.structs import replace
 
-from outrider.base.system.linux import free_ports
 from outrider.base.system.site_commands import scontrol
 from outrider.launcher import parent_job
 from outrider.launcher.agent_link import AgentLink, exit_line
@@ -58,6 +57,7 @@ from outrider.launcher.restart_times import restart_phases
 from outrider.launcher.spare_supply import Receiver, Supplier
 from outrider.launcher.standby_pool import StandbyPool
 from outrider.launcher.start_observer import StartObserver
+from outrider.launcher.store_port import StorePort
 from outrider.launcher.supervisor_link import SupervisorLink
 from outrider.launcher.threads import in_thread
 from outrider.launcher.transport import PING_SECONDS, SILENT_SECONDS, TICK_SECONDS, LauncherError
@@ -116,6 +116,7 @@ class Launcher:
         )
         self._log = self._output.show_message
         self._node = options.node
+        self._store_port = StorePort()
         self._start: Start | None = None
         self._ranks: dict[int, LaunchedRank] = {}
         self._memory = RankMemory()
@@ -265,7 +266,7 @@ class Launcher:
                 address=options.address,
                 port=self._link.state.port,
                 ranks=options.ranks,
-                master_port=free_ports(1)[0],
+                master_port=self._store_port.reserve(),
                 node_rank=options.node_rank,
                 attempt=attempt,
                 site_acts=self._agent is not None and self._agent.site_acts,
@@ -530,7 +531,7 @@ class Launcher:
     def _stop_ranks(self, stop: Stop) -> None:
         """End the ranks of an attempt, then report that they are gone."""
         if self._start is None or self._start.attempt > stop.attempt:
-            self._link.send(Ended(attempt=stop.attempt, master_port=free_ports(1)[0]))
+            self._link.send(Ended(attempt=stop.attempt, master_port=self._store_port.reserve()))
             return
         self._stopping = True
         if stop.grace_seconds > 0:
@@ -582,7 +583,7 @@ class Launcher:
             self._link.send(
                 Ended(
                     attempt=attempt,
-                    master_port=free_ports(1)[0],
+                    master_port=self._store_port.reserve(),
                     checkpoints=self._checkpoints(),
                     idle_seconds=time.monotonic() - step_t if step_t else None,
                     is_starting=self._expects_steps and not step_t,
