@@ -75,8 +75,10 @@ UNWATCHED_SECONDS: Final = 120.0
 #: If more nodes wait for a job, a report that changes nothing leaves them to the next tick.
 RETRIED_AT_ONCE_MAX: Final = 64
 
-_INCOMPLETE: Final = "its other ranks have not started, or run where no agent reports them"
-_OF_TWO_USERS: Final = (
+_MISSING_RANKS_REASON: Final = (
+    "its other ranks have not started, or run where no agent reports them"
+)
+_USER_MISMATCH_REASON: Final = (
     "ranks are missing, and another user runs a job of this name: if that is the same job, "
     "use one account or namespace on all nodes, or on hosts a UUID in OUTRIDER_LAUNCH"
 )
@@ -265,7 +267,9 @@ class NodeRights:
         namesakes = Counter(map(_as_given, self._reports if stray else ()))
         gaps: dict[str, tuple[Gap, ...]] = {}
         for key, nodes in stray.items():
-            reason = _OF_TWO_USERS if namesakes[_as_given(key)] > 1 else _INCOMPLETE
+            reason = (
+                _USER_MISMATCH_REASON if namesakes[_as_given(key)] > 1 else _MISSING_RANKS_REASON
+            )
             for node in nodes:
                 gaps[node] = (*gaps.get(node, ()), Gap(kinds=("jobs",), job=key, reason=reason))
         return gaps
