@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Any, Final
 
 from outrider.launcher.earlier_checkpoints import CHECKPOINT_NAME, EarlierCheckpoints
+from outrider.launcher.work_after_checkpoint import WorkAfterCheckpoint
 from outrider.protocol.launcher_notes import NOTES_VARIABLE, read_notes
 from outrider.sdk import torch_patches
 from outrider.sdk.torch_patches import Function, Patch
@@ -56,12 +57,31 @@ class CheckpointEvidence(IntEnum):
     UNREAD = 5  # after a restart it was about to replace a checkpoint, without having read one
 
 
+#: The record of `WorkAfterCheckpoint` follows those of the evidence.
+_WORK: Final = len(CheckpointEvidence)
+
+
 def read_evidence(descriptor: int) -> tuple[CheckpointEvidence, str]:
     """Return the highest evidence in a rank's file, and what it is about."""
     for kind in reversed(CheckpointEvidence):
-        if text := os.pread(descriptor, _RECORD_BYTES, kind * _RECORD_BYTES).rstrip(b"\0"):
-            return kind, text.decode(errors="replace")
+        if text := _read(descriptor, kind):
+            return kind, text
     return CheckpointEvidence.NONE, ""
+
+
+def read_work(descriptor: int) -> str:
+    """Return where a rank works that a start from its checkpoint would skip; empty: nowhere."""
+    return _read(descriptor, _WORK)
+
+
+def clear_work(descriptor: int) -> None:
+    """Forget that place, before another process begins."""
+    os.ftruncate(descriptor, _WORK * _RECORD_BYTES)
+
+
+def _read(descriptor: int, index: int) -> str:
+    record = os.pread(descriptor, _RECORD_BYTES, index * _RECORD_BYTES)
+    return record.rstrip(b"\0").decode(errors="replace")
 
 
 class CheckpointUse:
@@ -74,6 +94,7 @@ class CheckpointUse:
 
     def __init__(self, path: str, trained_t: float | None) -> None:
         self._path = path
+        self.work = WorkAfterCheckpoint(lambda place: self._write(_WORK, place))
         self._earlier = None if trained_t is None else EarlierCheckpoints(trained_t)
         self._looked_up: set[str] = set()
         self._listed: set[str] = set()
@@ -222,18 +243,21 @@ class CheckpointUse:
             listed = {folder, os.path.dirname(folder)} if in_checkpoint else {folder}
             if path in self._looked_up or listed & self._listed:
                 self._record(CheckpointEvidence.LOOKS_UP, path)
+                self.work.on_checkpoint()
             if not self._names_checkpoint:  # a better example than a log file
                 self._names_checkpoint = True
                 self._recorded.discard(CheckpointEvidence.WRITES)
         self._record(CheckpointEvidence.WRITES, path)
 
     def _record(self, kind: CheckpointEvidence, text: str) -> None:
-        if kind in self._recorded:
-            return
-        self._recorded.add(kind)
+        if kind not in self._recorded:
+            self._recorded.add(kind)
+            self._write(kind, text)
+
+    def _write(self, index: int, text: str) -> None:
         record = os.fsencode(text)[-_RECORD_BYTES:].ljust(_RECORD_BYTES, b"\0")
         with contextlib.suppress(OSError), open(self._path, "r+b", buffering=0) as file:
-            os.pwrite(file.fileno(), record, kind * _RECORD_BYTES)
+            os.pwrite(file.fileno(), record, index * _RECORD_BYTES)
 
 
 def _caller() -> FrameType:

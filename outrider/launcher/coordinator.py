@@ -150,7 +150,6 @@ class Coordinator:
         self._wait_seconds = plan.wait_seconds
         self._knows_size = False  # since the phase began
         self._unfinished_ranks = 0
-        self._has_dropped_work = False
         #: Node that has a slot -> its first rank.
         self._first_ranks: dict[str, int] = {}
         self._members_changed = False
@@ -181,7 +180,7 @@ class Coordinator:
     def observe(self, node: str, message: FromLauncher, now: float) -> list[tuple[str, ToLauncher]]:
         """Handle a launcher's message and return the messages to send, with their receivers."""
         if isinstance(message, RankExit | Ended | Ping) and node in self.nodes:
-            self._on_checkpoints(message.checkpoints, now)
+            self._on_checkpoints(node, message.checkpoints, now)
         match message:
             case Join():
                 self._on_join(message, now)
@@ -294,7 +293,10 @@ class Coordinator:
         if self.phase is not Phase.PREPARING:
             return []
         layout = self.layout
-        self.layout = replace(layout, fence=fence, running=True, leaving=())
+        self.layout = replace(layout, fence=fence, running=True, leaving=(), work=None)
+        if layout.work and not layout.dropped_work:
+            self.layout = replace(self.layout, dropped_work=layout.work[1])
+            self.log.append(coordinator_text.dropped_work(layout.work[1]))  # again at the end
         master = self.nodes[layout.slots[0]].join
         port = self.plan.master_port if layout.attempt == self.plan.first_attempt else None
         start = Start(
@@ -371,10 +373,11 @@ class Coordinator:
         if exit_.code == 0:
             self._unfinished_ranks -= exit_.local_rank not in node.finished_ranks
             node.finished_ranks.add(exit_.local_rank)
-            self._has_dropped_work |= exit_.has_dropped_work
+            if exit_.has_dropped_work:
+                self.layout = replace(self.layout, dropped_work="the place that a rank has logged")
             if not self._unfinished_ranks:
-                text = "the training is complete, but work is lost: see the ranks' last lines"
-                self._finish(int(self._has_dropped_work), text * self._has_dropped_work, now)
+                place = self.layout.dropped_work
+                self._finish(int(bool(place)), place and coordinator_text.dropped_work(place), now)
             return
         rank = self._first_ranks[name] + exit_.local_rank
         text = coordinator_text.rank_exit(rank, name, exit_.code)
@@ -403,11 +406,15 @@ class Coordinator:
                 self.layout = replace(self.layout, leaving=(name,))
             self._fail(f"{name} leaves: {reason}", 143, now, is_planned=True)
 
-    def _on_checkpoints(self, seen: Checkpoints | None, now: float) -> None:
+    def _on_checkpoints(self, name: str, seen: Checkpoints | None, now: float) -> None:
         if seen is None or self.phase is Phase.FINISHED:
             return
         if (known := combined(self.layout.checkpoints, seen)) != self.layout.checkpoints:
             self.layout = replace(self.layout, checkpoints=known)
+        work = (name, seen.work) if seen.work else None
+        if work != self.layout.work and (work or (self.layout.work or ("",))[0] == name):
+            self.layout = replace(self.layout, work=work)
+            self._members_changed = True  # a deputy needs it, should this node be lost
         if seen.evidence == CheckpointEvidence.UNREAD:
             self._finish(1, restart_refusal(seen), now)
 

@@ -54,3 +54,11 @@ def stuck_processes(nodes: Sequence[str]) -> str:
         f"processes on {', '.join(nodes)} do not end: spares take the place of these nodes, or the "
         "job waits for them"
     )
+
+
+def dropped_work(place: str) -> str:
+    """Say why a job that trains to its end has status 1."""
+    return (
+        "a restart has cut short work between two steps, such as an evaluation or an upload, and "
+        f"does not repeat it, so the job ends with status 1. It was at {place}"
+    )

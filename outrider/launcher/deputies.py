@@ -55,6 +55,7 @@ def layout_parts(layout: Layout, nodes: Sequence[str]) -> Iterator[Layout]:
         without=(),
         placement=Placement(),
         leaving=(),
+        work=None,
         members=layout.members[:DEPUTIES],
         is_part=True,
     )

@@ -19,11 +19,13 @@ class Checkpoints(msgspec.Struct, frozen=True, array_like=True):
     """What is known of a script's checkpoints: a `CheckpointEvidence`, and its subject.
 
     `trained_t`: when the job made its first step, in seconds since 1970; 0: it has made none.
+    `work`: where a rank of the sender is, if a start from its last checkpoint would skip that.
     """
 
     evidence: int = 0
     subject: str = ""
     trained_t: float = 0.0
+    work: str = ""
 
 
 class StepRange(msgspec.Struct, frozen=True, array_like=True):
@@ -233,6 +235,8 @@ class Layout(_Message, tag="layout", frozen=True, kw_only=True):
         launch: submission of the job, the same for all attempts.
         discarded_attempt: no rank resumes from copies in memory of this attempt or earlier ones.
         checkpoints: the highest evidence that a launcher has reported.
+        work: a node of this attempt, and its `Checkpoints.work`.
+        dropped_work: where a restart has cut such work short.
         is_part: for a launcher that is not a deputy. `members` are the deputies, and `slots`,
             `spares` and `without` name no node but the receiver's.
     """
@@ -254,6 +258,8 @@ class Layout(_Message, tag="layout", frozen=True, kw_only=True):
     is_part: bool = False
     placement: Placement = Placement()
     leaving: tuple[str, ...] = ()
+    work: tuple[str, str] | None = None
+    dropped_work: str = ""
 
 
 class Start(_Message, tag="start", frozen=True, kw_only=True):

@@ -446,15 +446,15 @@ class Launcher:
                     environment["OUTRIDER_WAIT_SECONDS"] = str(int(site.wait_seconds))
             if self._hang_sources is not None:
                 environment |= self._hang_sources.prepare_start()
-            guards = options.plan.guards_checkpoints
+            trained_t = work_since(start.checkpoints, is_requeued=options.plan.first_attempt > 1)
             rank_start = RankStart(
                 environment=environment,
                 output=str(rank.files[0]),
                 errors=str(rank.files[1]),
                 watch_steps=options.hooks and self._agent is not None,
                 timeouts=asdict(timeouts) if timeouts and local_rank == 0 else None,
-                evidence=self._memory.evidence_path(local_rank) if guards else "",
-                trained_t=work_since(start.checkpoints, is_requeued=options.plan.first_attempt > 1),
+                evidence=self._memory.evidence_path(local_rank),
+                trained_t=trained_t if options.plan.guards_checkpoints else None,
                 stack=self._stacks.name,
                 report=self._memory.report_path(local_rank),
                 records=options.preload is None,

@@ -12,7 +12,12 @@ from typing import Final
 
 from outrider.base.system.linux import memory_file
 from outrider.launcher.awake_clock import AwakeClock
-from outrider.launcher.checkpoint_use import CheckpointEvidence, read_evidence
+from outrider.launcher.checkpoint_use import (
+    CheckpointEvidence,
+    clear_work,
+    read_evidence,
+    read_work,
+)
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.messages import Checkpoints, Start, StepRange
 from outrider.protocol.area import EACH_STEP, read_labels
@@ -66,6 +71,7 @@ class RankMemory:
             os.ftruncate(files.copies, 0)
         os.ftruncate(files.report, 0)
         clear_marks(files.notes)
+        clear_work(files.evidence)
         note_failed_rank(files.notes, -1)
         files.slot = slot
         files.attempt = start.attempt
@@ -133,7 +139,8 @@ class RankMemory:
         evidence, subject = max(found, default=(CheckpointEvidence.NONE, ""))
         steps = filter(None, (self.marks(rank).get(Mark.FIRST_STEP) for rank in self._files))
         times = (time.time() - time.monotonic() + step.ns / 1e9 for step in steps)
-        return Checkpoints(int(evidence), subject, min(times, default=0.0))
+        work = max((read_work(files.evidence) for files in self._files.values()), default="")
+        return Checkpoints(int(evidence), subject, min(times, default=0.0), work)
 
     def is_writing(self, local_rank: int, clock: AwakeClock | None = None) -> bool:
         """Return whether a snapshot of the rank's present attempt has just made progress."""

@@ -74,9 +74,7 @@ class RankProcess:
         self._preparation = preparation
         self._start = start
         self._preloaded = preloaded
-        self._checkpoints = (
-            CheckpointUse(start.evidence, start.trained_t) if start.evidence else None
-        )
+        self._checkpoints = CheckpointUse(start.evidence, start.trained_t)
         self._until_first_step = contextlib.ExitStack()
         self._has_stepped = False
 
@@ -94,14 +92,14 @@ class RankProcess:
                 self._import_named(name)
         if "torch" in sys.modules and not any("torch" in step.modules for step in self._preloaded):
             self._watch_torch()
-        if self._checkpoints is not None:
-            self._checkpoints.install()
+        self._checkpoints.install()
         self._follow_imports()
         try:
             _run_script(kind, arguments)
         except SystemExit:
             raise
         except BaseException as error:
+            self._checkpoints.work.on_error(error)
             trace = _without_own_frames(error.__traceback__)
             sys.excepthook(type(error), error.with_traceback(trace), trace)
             sys.exit(130 if isinstance(error, KeyboardInterrupt) else 1)
@@ -152,8 +150,7 @@ class RankProcess:
         start = self._start
         try:
             _connect_without_backoff(start.environment)
-            if self._checkpoints is not None:
-                self._checkpoints.install_in_torch()
+            self._checkpoints.install_in_torch()
             torch_patches.call_after(torch_patches.Patch.NEW_OPTIMIZER, self._on_optimizer)
             # torch keeps its wrapper in an attribute, which a method cannot have.
             hook = sys.modules["torch"]._disable_dynamo(lambda *_: self._on_step())
@@ -172,14 +169,14 @@ class RankProcess:
     def _on_step(self, *_: Any) -> None:
         """Note a run of an optimizer. A script that fails before one is not restarted for ever."""
         set_mark(Mark.LAST_STEP)
+        self._checkpoints.work.on_step()
         if self._has_stepped:
             return
         self._has_stepped = True
         self._until_first_step.close()
         ImportRecord(cache_folders=folders_in_use(), has_stepped=True).append_to(self._start.report)
         set_mark(Mark.FIRST_STEP)
-        if self._checkpoints is not None:
-            self._checkpoints.on_first_step()
+        self._checkpoints.on_first_step()
         if self._start.timeouts is not None:
             _check_process_group(SiteTimeouts(**self._start.timeouts))
 

@@ -51,7 +51,7 @@ class RankStart:
         output, errors: files that its output is appended to.
         watch_steps: report the steps of a script that does not use the SDK.
         timeouts: the fields of `SiteTimeouts`, for the one rank that checks its process group.
-        evidence: file that records its use of checkpoints; empty: that is not observed.
+        evidence: file that records its use of checkpoints.
         trained_t: see `CheckpointUse`.
         stack: the launcher's abstract socket that asks for its stack; empty: none.
         report: file that its `ImportRecord` is appended to.

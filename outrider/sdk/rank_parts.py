@@ -156,6 +156,7 @@ class FolderParts:
             self._path, identity.slot, context.progress, training.loop, self.recorder
         )
         side.on_check = self.dropped_work.check
+        side.before_exit = self.dropped_work.settle
         self.resumer = Resumer(
             context,
             training.state,

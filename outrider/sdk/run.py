@@ -453,6 +453,8 @@ class Run:
         self._exception = error
         with contextlib.suppress(Exception):
             self.loop.explain_exception()
+            if self._folder is not None and not self._side.has_sigterm:
+                self._folder.dropped_work.on_error(error)
             self._progress.failure = describe_failure(error)
             self._side.wake.set()
             limits = self.plan.limits

@@ -92,6 +92,8 @@ class SideThread:
         self.wake = threading.Event()
         #: Called in each check, with the time and `has_sigterm`.
         self.on_check: Callable[[float, bool], None] = lambda *_: None
+        #: Called before this thread ends the process.
+        self.before_exit: Callable[[], None] = lambda: None
         self._stop_at = math.inf
         self._connection: AgentConnection | None = None
         if self._identity.agent:
@@ -523,6 +525,7 @@ class SideThread:
 
     def _exit(self, code: int, farewell: cells.ExitReason, text: str) -> None:
         """End the process from this thread: the training thread may be stuck for good."""
+        self.before_exit()
         self._exit_code = code
         self._exit_reason = farewell
         self._text = text

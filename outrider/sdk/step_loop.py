@@ -133,9 +133,10 @@ class StepLoop:
 
     def _begin(self) -> None:
         try:
-            if not self.steps_begun and self._folder is not None:
-                self._folder.dropped_work.first_step_begins()
-                self._folder.resumer.begin_training()
+            if self._folder is not None:
+                self._folder.dropped_work.step_begins()
+                if not self.steps_begun:
+                    self._folder.resumer.begin_training()
             if self.steps_begun and not self._copier.not_saved:
                 self._loop.guarded(self._check_for_changes)
             self._loop.step_begins()

@@ -12,29 +12,24 @@ import os
 import re
 import sys
 import threading
-import traceback
+import time
 from functools import cache
 from pathlib import Path
-from types import CodeType, FrameType
 from typing import Final
 
-from outrider.parsers.dumps.stack_activity import thread_activity
-from outrider.parsers.dumps.stacks import Thread, read_frames
 from outrider.protocol import cells, launcher_notes
 from outrider.sdk.log import info
 from outrider.sdk.save.recorder import Recorder
 from outrider.sdk.state.loop_state import LoopState
 from outrider.sdk.watch.progress import RankProgress
-from outrider.sdk.watch.rank_waits import has_pending_calls
+from outrider.sdk.watch.skipped_code import Calls, calls_of, failed_work, is_skipped, only_waits
 from outrider.sdk.watch.stack_reporter import format_stack
 
-#: Shorter work is not noted, or most steps would cost a file. Seconds.
+#: Unmarked work is noted after this time, or most steps would cost a file. Seconds.
 WORK_SECONDS: float = 2.0
 _SAMPLE_SECONDS: Final = 0.5
 _MARKED: Final = tuple(map(cells.PHASE_CODES.index, ("eval", "checkpoint")))
 _NAME: Final = re.compile(r"(\d+)\.\d+(\.dropped)?")
-#: The functions of a stack with their lines, the outermost first.
-type _Calls = list[tuple[CodeType, int]]
 
 
 class DroppedWork:
@@ -51,42 +46,78 @@ class DroppedWork:
         self._thread = 0
         self._lock = threading.Lock()
         self._step = self._seen_step = -1
-        self._step_calls: _Calls = []
+        self._step_calls: Calls = []
         self._sample_t = 0.0
         self._file: Path | None = None
         self._dropped: list[Path] = []
 
-    def first_step_begins(self) -> None:
+    def step_begins(self) -> None:
         """Note where the script begins its steps. For the training thread."""
         self._thread = threading.get_ident()
-        self._step_calls = _calls(sys._getframe())
+        self._step_calls = calls_of(sys._getframe())
 
     def check(self, now: float, has_sigterm: bool) -> None:
         """Write or remove this rank's file. For the side thread."""
         with self._lock:
             progress = self._progress
-            step = progress.finished
-            is_between = progress.in_flight is None and self._loop.is_after_step(step)
-            if step != self._step or not is_between:
+            if progress.finished != self._step or not self._is_between():
                 self._remove()
-            self._step = step
-            is_due = now >= max(self._sample_t, progress.progress_page.end_ns / 1e9 + WORK_SECONDS)
+            self._step = progress.finished
+            due_t = 0.0 if self._is_marked else progress.progress_page.end_ns / 1e9 + WORK_SECONDS
             # A script that handles SIGTERM itself saves its checkpoint now, and then leaves.
             is_leaving = progress.failure or (has_sigterm and not progress.ending)
-            if is_between and is_due and not (self._file or is_leaving):
-                self._sample(now)
+            if self._file or is_leaving or now < max(self._sample_t, due_t):
+                return
+            if not (stack := self._work()):
+                self._sample_t = now + _SAMPLE_SECONDS * self._is_between()
+            elif self._seen_step == self._step:  # a continued process may be about to leave
+                self._note(stack)
+            self._seen_step = self._step if stack else self._seen_step
 
-    def _sample(self, now: float) -> None:
-        """Write the file at the second sight of work: a continued process may be about to leave."""
+    def settle(self) -> None:
+        """Let work that has just begun end, or note it. For the side thread, before it exits."""
+        with self._lock:
+            step = self._step = self._progress.finished
+            until = self._progress.progress_page.end_ns / 1e9 + WORK_SECONDS
+            while not self._file and self._progress.finished == step and (stack := self._work()):
+                if time.monotonic() >= until:
+                    self._note(stack)
+                time.sleep(0.02)
+            if self._file is None:
+                return
+        is_written = threading.Event()
+        self._recorder.add(is_written.set)
+        is_written.wait(WORK_SECONDS)
+
+    @property
+    def _is_marked(self) -> bool:
+        return self._progress.progress_page.phase in _MARKED
+
+    def _is_between(self) -> bool:
+        progress = self._progress
+        return progress.in_flight is None and self._loop.is_after_step(progress.finished)
+
+    def _work(self) -> str:
+        """Return the stack of work that a start from the last step would skip; empty: none."""
+        if self._sample_t == math.inf or self._progress.failure or not self._is_between():
+            return ""
         frame = sys._current_frames().get(self._thread)
-        stack = "" if _precedes(_calls(frame), self._step_calls) else format_stack(frame)
-        if not stack or (self._progress.progress_page.phase not in _MARKED and _waits(stack)):
-            self._sample_t = now + _SAMPLE_SECONDS
-        elif self._seen_step != self._step:
-            self._seen_step = self._step
-        else:
-            file = self._file = self._folder / f"{self._step}.{self._slot}"
-            self._recorder.add(lambda: _write(file, stack))
+        stack = format_stack(frame) if is_skipped(calls_of(frame), self._step_calls) else ""
+        return stack if stack and (self._is_marked or not only_waits(stack)) else ""
+
+    def _note(self, stack: str) -> None:
+        file = self._file = self._folder / f"{self._step}.{self._slot}"
+        self._recorder.add(lambda: _write(file, stack))
+
+    def on_error(self, error: Exception) -> None:
+        """Note the work that an exception has ended, before that step is saved."""
+        with self._lock:
+            stack = failed_work(error, self._step_calls) if self._is_between() else ""
+            if stack and self._sample_t < math.inf:
+                if self._step != self._progress.finished:
+                    self._remove()
+                self._step = self._progress.finished
+                self._note(stack)
 
     def _remove(self) -> None:
         if (file := self._file) is not None:
@@ -127,30 +158,6 @@ class DroppedWork:
             )
             return True
         return False
-
-
-def _calls(frame: FrameType | None) -> _Calls:
-    calls = traceback.walk_stack(frame) if frame else ()
-    return [(caller.f_code, line or 0) for caller, line in calls][::-1]
-
-
-def _precedes(calls: _Calls, step_calls: _Calls) -> bool:
-    """Return whether a rank is above the step in its loop, where a restarted script comes by."""
-    for (code, line), (step_code, step_line) in zip(calls, step_calls, strict=False):
-        if code is not step_code or line != step_line:
-            return code is step_code and line < step_line
-    return False
-
-
-def _waits(stack: str) -> bool:
-    """Return whether a rank only waits for its peers, its device, its next batch or the SDK."""
-    frames = [frame for frame, _ in read_frames(stack.splitlines())]
-    activity, _ = thread_activity(Thread("", frozenset(), frames))
-    return (
-        activity in ("collective", "gpu", "data")
-        or "sdk/step_loop.py" in stack
-        or has_pending_calls()
-    )
 
 
 def _write(file: Path, stack: str) -> None:
