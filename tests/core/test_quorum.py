@@ -481,7 +481,7 @@ def test_the_next_leader_gets_the_suspicions_that_outlive_their_incidents(table)
     for key in ("over", "open"):
         table.add(make_vote(key=key), 100.0)
     table.add(replace(CLEAR, key="over and retracted"), 100.0)
-    outlived = table.outlived(lambda key: key.startswith("over"), 101.0)
+    outlived = table.outlived([key for key in table.ballots if key.startswith("over")], 101.0)
     assert outlived == {"inherited": 40.0, "over": 100.0}
 
 

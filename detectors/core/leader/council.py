@@ -174,7 +174,7 @@ class Council:
 
     def note_outlived(self, now: float) -> None:
         """Put the suspicions that outlive their incidents into the state, before that is stored."""
-        self.state.outlived = self.vote_table.outlived(self.store.is_handled, now)
+        self.state.outlived = self.vote_table.outlived(self.store.handled_keys(), now)
 
     def expired_jobs(self, is_gone: Callable[[str, float], bool], now: float) -> list[JobState]:
         """Return the next jobs that witnesses are to forget; see `JobController.has_expired`."""

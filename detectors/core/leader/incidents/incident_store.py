@@ -194,15 +194,17 @@ class IncidentStore:
             if (state := self.cluster.jobs.get(key)) and record.restart_of(state.attempt)
         ]
 
-    def is_handled(self, key: str) -> bool:
-        """Return whether the incident of a vote's key is over, or has had a node released.
+    def handled_keys(self) -> list[str]:
+        """Return the keys of votes whose incident is over, or has had a node released.
 
         Such a vote opens another incident only if its suspicion began later.
         """
-        incident = self.of_key(key)
-        if incident is None:
-            return False
-        return incident.state not in OPEN or bool(incident.details.released)
+        handled = {
+            name
+            for name, incident in self.incidents.items()
+            if incident.state not in OPEN or incident.details.released
+        }
+        return [key for key, name in self.by_key.items() if name in handled] if handled else []
 
     def is_settled(self, vote: Vote) -> bool:
         """Return whether a vote must not open an incident.

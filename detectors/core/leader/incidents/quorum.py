@@ -5,7 +5,7 @@ nothing. A witness that abstains or does not vote is not counted as faulty; one 
 suspected node's heartbeats vetoes.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -368,12 +368,10 @@ class VoteTable:
         ballot = self.ballots.get(key)
         return ballot is not None and ballot.is_suspected(now)
 
-    def outlived(self, is_handled: Callable[[str], bool], now: float) -> dict[str, float]:
+    def outlived(self, handled: Iterable[str], now: float) -> dict[str, float]:
         """Return suspicions that continue although their incident is handled: key -> since."""
         continuing = {
-            key: ballot.opened
-            for key, ballot in self.ballots.items()
-            if is_handled(key) and ballot.is_suspected(now)
+            key: self.ballots[key].opened for key in handled if self.is_suspected(key, now)
         }
         return {**self.before, **continuing}
 

@@ -451,6 +451,10 @@ class JobController:
         return decisions
 
     def _trains_again(self, incident: Incident, view: WitnessView, now: float) -> bool:
+        jobs = self._store.cluster.jobs
+        for key, attempt in incident.jobs.items():
+            if key not in view.jobs and (key not in jobs or jobs[key].attempt <= attempt):
+                return False  # it has neither steps nor a new attempt
         ballot = self._votes.ballots.get(incident.keys[0])
         entry = FAULTS[incident.fault]
         if (
