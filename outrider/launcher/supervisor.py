@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from outrider.base.system.linux import die_with_parent
+from outrider.base.system.linux import adopt_orphans, die_with_parent
 from outrider.launcher.rank_start import Preparation, exec_standby
 
 #: Slurm signals every process of a step. The ranks would die with this one, before they saved.
@@ -180,7 +180,7 @@ class Supervisor:
                     if rank.preparation.kind == "command" and rank.code in _TERMINATED:
                         soon = time.monotonic() + SIGTERM_SECONDS
                         rank.children_until = max(rank.children_until, soon)
-                else:
+                elif ended[0] in (*self._discarded, *(own.pid for own in self._standbys.values())):
                     self._on_standby_exit(ended[0], os.waitstatus_to_exitcode(ended[1]))
         for pid, deadline in list(self._discarded.items()):
             if time.monotonic() >= deadline:
@@ -250,6 +250,7 @@ def main() -> None:
     """Serve the launcher, whose end the closed socket shows."""
     for number in IGNORED_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
+    adopt_orphans()  # a zombie would keep its rank's process group alive
     control = socket.socket(fileno=int(sys.argv[1]))
     control.set_inheritable(False)
     Supervisor(control).run()

@@ -334,12 +334,17 @@ def test_signals_to_the_supervisor_end_no_rank(start: Start) -> None:
 
 def test_trainer_below_a_shell_saves_on_sigterm(start: Start) -> None:
     script = """
-        import signal, time
+        import os, signal, time
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        shell = os.getppid()
         print("ready", flush=True)
         signal.sigwait({signal.SIGTERM})
         time.sleep(0.5)
-        print("saved")
+        while os.getppid() == shell:
+            time.sleep(0.01)
+        # A container's first process may never reap it.
+        if "launcher.supervisor" in open(f"/proc/{os.getppid()}/cmdline").read():
+            print("saved")
     """
     shell = ("sh", "-c", f'{sys.executable} "$0"; echo end')
     process = start(script, "--no-python", *shell)

@@ -20,6 +20,7 @@ _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2  # linux/memfd.h
 #: asm-generic/unistd.h; x86-64 has the same numbers.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT_SELF = 444, 445, 446
+_PR_SET_CHILD_SUBREAPER = 36
 _PR_SET_NO_NEW_PRIVS = 38
 _MS_REC_PRIVATE = 0x4000 | 1 << 18  # linux/mount.h
 #: linux/landlock.h: write to a file; remove, make and move entries; truncate, from version 3 on.
@@ -95,6 +96,11 @@ def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
     _libc.prctl(PR_SET_PDEATHSIG, number, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
+
+
+def adopt_orphans() -> None:
+    """Become the parent of descendants whose parent ends. A container's init may not reap them."""
+    _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def landlock_version() -> int:
