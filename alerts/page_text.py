@@ -25,6 +25,7 @@ from outrider.incidents.outage_text import (
     full_text,
     headline,
     idle_gpus,
+    record_text,
     restart_advice,
 )
 from outrider.model.node_conditions import batch_host_advice
@@ -137,6 +138,7 @@ def _page(
     title = f"{_ending(incident, alert)}{summary} {job}{subject}"
     parts = [
         *(_one_line(full_text(outage)) for outage in outages),
+        *(_one_line(record_text(outage)) for outage in incident.outages[-JOBS_MAX:]),
         *map(_one_line, _refused_restarts(incident)),
         _one_line(_still_out_of_service(incident, work)),
         _one_line(f"What happened: {incident.explanation or 'no explanation recorded'}"),

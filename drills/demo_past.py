@@ -14,6 +14,7 @@ from detectors.witness.history.coverage_log import CoverageSpan
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import INTERVALS_MAX, Account, UsageInterval, Use
 from detectors.witness.history.node_log import NodeLogEntry
+from detectors.witness.history.outages import find_outages
 from detectors.witness.leading.ledger_writes import LedgerWrites
 from outrider.catalogue import FAULTS
 from outrider.config.ledger import LedgerSection
@@ -117,10 +118,15 @@ class Past:
             kind = chance.choice(KINDS)
             node = nodes[1] if chance.random() < 0.25 else chance.choice(nodes)
             restart_seconds = chance.uniform(120, 420)
-            self._add_incident(job, node, kind, wall, restart_seconds)
+            resolving = self._add_incident(job, node, kind, wall, restart_seconds)
             wall = spend("restart", kind.detect_seconds + restart_seconds)
+            stop = self.intervals[-1]
+            stop.started = wall - 0.8 * restart_seconds
+            stop.steps_lost = round(kind.redo_seconds / step_seconds)
             if kind.redo_seconds:
                 wall = spend("redo", kind.redo_seconds)
+            own = self.intervals[self.intervals.index(stop) :]
+            resolving.add_outage(*find_outages(own, resolving.records.values()))
 
     def _add_account(self, job: str, step_seconds: float) -> None:
         """Leave the job's account open, as a witness does that is restarted.
@@ -148,7 +154,8 @@ class Past:
 
     def _add_incident(
         self, job: str, node: str, kind: PastFault, began: float, restart_seconds: float
-    ) -> None:
+    ) -> LedgerWrites:
+        """Add an incident, and return the turn in which it is resolved."""
         name = short_hash(job, began)
         entry = FAULTS[kind.fault]
         is_of_job = kind.fault.startswith("job.")
@@ -196,7 +203,8 @@ class Past:
             writes.add_decision(order("quarantine", NodeTarget(node=node)))
         writes.add_decision(order("restart", RestartTarget(job=job, attempt=1)))
         resolved = confirmed + restart_seconds
-        self._turn(resolved).add_decision(change(resolved, State.RESOLVED))
+        resolving = self._turn(resolved)
+        resolving.add_decision(change(resolved, State.RESOLVED))
         if not is_of_job:
             repaired = min(self._now, resolved + self._chance.uniform(*REPAIR_SECONDS))
             release = OperatorEvent(kind="release", target=node, who="demo", reason="repaired")
@@ -206,6 +214,7 @@ class Past:
             self.entries.append(
                 NodeLogEntry(node=node, wall=began, kind="xid", gpu=gpu, text=text, values=values)
             )
+        return resolving
 
     def _turn(self, wall: float) -> LedgerWrites:
         state = LeaderState(fence=0, council=None, verdicts={}, claims={})

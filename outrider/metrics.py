@@ -618,6 +618,20 @@ _ALL: Final[tuple[Metric, ...]] = (
         help="Confirmed stalls of a job's data loader, among the newest 5,000 incidents.",
     ),
     Metric(
+        name="outrider_training_outage_seconds",
+        type="gauge",
+        component="witness",
+        labels=("job", "fault", "node", "restarted_by"),
+        help="Length of a job's newest outage with an incident, as its record has it.",
+    ),
+    Metric(
+        name="outrider_training_outage_gpu_seconds",
+        type="gauge",
+        component="witness",
+        labels=("job", "fault", "node", "restarted_by"),
+        help="GPU time that this outage has cost, with the steps that were repeated.",
+    ),
+    Metric(
         name="outrider_witness_leader",
         type="gauge",
         component="witness",

@@ -21,20 +21,17 @@ from aiohttp import web
 from dashboards.console.feed import (
     Feed,
     FeedHello,
-    IncidentListItem,
     Update,
     event,
     incident_summary,
 )
 from detectors.ledger.incident_record import iso, read_records
-from detectors.ledger.protocol import StoredIncident
 from detectors.ledger.sweeps import split_sweeps
 from detectors.ledger.views import JobLine, JobStatus, read_leader_state
 from detectors.prometheus.exporter_gaps import NEVER_SEEN, seen_faults, unseen_faults
 from detectors.witness.api.operators import WALL_MAX, find_incident, list_incidents
 from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, number
-from detectors.witness.history.job_time import UsageInterval
-from detectors.witness.history.report import EARLY_SECONDS, OTHER_CAUSES, with_causes
+from detectors.witness.history.outages import EARLY_SECONDS, find_outages
 from detectors.witness.status.recent_state import JobEvent, JobHistory
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook
@@ -334,12 +331,15 @@ def _add_jobs_and_nodes(routes: HttpRoutes) -> None:
         since = number(request, "since", 0, 0, WALL_MAX)
         found, _ = await routes.leader_history.intervals(since, asked_job(request).key)
         found = found[-INTERVALS_MAX:]
-        stops = [interval for interval in found if interval.use in OTHER_CAUSES]
+        stops = [interval for interval in found if interval.use not in ("train", "unknown")]
         stored = []
         if stops:
             earliest = iso(stops[0].begin - EARLY_SECONDS)
             stored = await routes.ledger.incidents(CAUSES_MAX, since=earliest)
-        return answer(await asyncio.to_thread(_interval_lines, found, stored))
+        outages = await asyncio.to_thread(
+            lambda: find_outages(found, read_records(stored).values())
+        )
+        return answer({"intervals": found, "outages": outages})
 
     async def job(request: web.Request) -> web.StreamResponse:
         history = asked_job(request)
@@ -421,32 +421,6 @@ def _add_drill_reports(routes: HttpRoutes, root: Path) -> None:
 
     routes.add("GET", "/console/api/drills", reports, Role.VIEWER)
     routes.add("GET", "/console/api/drill", report, Role.VIEWER)
-
-
-class IntervalLine(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An interval of a job's time line, with the incident to which the report books it."""
-
-    begin: float
-    end: float
-    gpus: float
-    use: str
-    cause: IncidentListItem | None = None
-
-
-def _interval_lines(
-    intervals: list[UsageInterval], stored: list[StoredIncident]
-) -> list[IntervalLine]:
-    rows = {row.incident: row for row in stored}
-    return [
-        IntervalLine(
-            part.begin,
-            part.end,
-            part.gpus,
-            part.use,
-            incident_summary(rows[cause.incident]) if cause else None,
-        )
-        for part, cause in with_causes(intervals, read_records(stored).values())
-    ]
 
 
 def _job_line(history: JobHistory, status: JobStatus) -> JobLine:

@@ -7,6 +7,7 @@ from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.history.report import Durations, NodeDowntime, NodeReport, Share, SiteReport
 from outrider.base.plurals import counted
 from outrider.base.units import date_text, duration_text
+from outrider.incidents.outage_text import cause_text, restarter_text
 from outrider.model.node_conditions import REPAIRS
 
 
@@ -38,7 +39,7 @@ def headline(report: SiteReport) -> list[tuple[str, str]]:
         ("Interruptions", str(total.interruptions) if known else "unknown"),
         ("MTBF of a job", _mtbf(total)),
         ("Time to detect", _durations(report.detection)),
-        ("Time to recover", _durations(report.recovery)),
+        ("Length of an outage", _durations(report.outage_length)),
         ("Incidents", f"{report.incidents} confirmed, {alarms} among them"),
         ("Period coverage", _period_coverage(report)),
         ("Coverage now", report.coverage.headline() if report.coverage else "unknown"),
@@ -75,6 +76,21 @@ def sections(report: SiteReport) -> list[ReportSection]:
             "GPU-hours lost by cause",
             ("cause", "GPU-hours", "times"),
             [(cause.cause, hours(cause.gpu_hours), str(cause.times)) for cause in report.causes],
+        ),
+        ReportSection(
+            "Costliest outages",
+            ("job", "began", "cause", "length", "GPU-hours", "restarted by"),
+            [
+                (
+                    outage.job,
+                    when(outage.begin),
+                    cause_text(outage),
+                    duration_text(outage.seconds),
+                    hours(outage.gpu_hours),
+                    restarter_text(outage),
+                )
+                for outage in report.job_outages
+            ],
         ),
         ReportSection(
             "Teams", ("team", *metric_headers), [(team.name, *_row(team)) for team in report.teams]

@@ -24,6 +24,7 @@ from outrider.incidents import (
     WitnessView,
 )
 from outrider.incidents.alerts import IncidentAlert
+from outrider.incidents.outage_record import OutageRecord
 from outrider.model.job_keys import id_of, name_of
 from outrider.model.restart_phases import RestartPhases
 from outrider.signals import Signal, Subject, reported_key
@@ -62,7 +63,8 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         alerts: also those that have ended; None: it has had none, or a release up to 0.3 wrote it.
         detection, recovery: seconds by part.
         restart_phases: job -> where the time of its restart went, if `outrider run` has made it.
-        acknowledged, approved, false_alarm: who did so.
+        outages: those that it has caused, once their jobs have made a step or left their GPUs.
+        acknowledged, approved, false_alarm: who did so; `asked_by`: who has asked for its restart.
     """
 
     t: float
@@ -92,9 +94,20 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     detection: dict[str, float] | None = None
     recovery: dict[str, float] | None = None
     restart_phases: dict[str, RestartPhases] = {}
+    outages: tuple[OutageRecord, ...] = ()
+    asked_by: str | None = None
     acknowledged: str | None = None
     approved: str | None = None
     false_alarm: str | None = None
+
+    @property
+    def opened_wall(self) -> float:
+        """When it was opened, seconds since 1970."""
+        return datetime.fromisoformat(self.opened).timestamp()
+
+    def wall_of(self, name: str) -> float:
+        """Return one of its `times` as seconds since 1970."""
+        return datetime.fromisoformat(self.wall).timestamp() + self.times[name] - self.t
 
     def with_time(self, name: str, t: float) -> IncidentRecord:
         """Return the record with the time at which something happened."""

@@ -29,6 +29,7 @@ from outrider.incidents import (
     shifted,
 )
 from outrider.incidents.alerts import IncidentAlert
+from outrider.incidents.outage_record import OutageRecord
 from outrider.model.coverage import Coverage
 from outrider.model.job_keys import by_key, job_key, may_be_same, name_of
 from outrider.model.node_conditions import NodeCondition, Removal, ServiceState, node_advice
@@ -144,6 +145,7 @@ class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details":
     detection: dict[str, float] | None = None
     recovery: dict[str, float] | None = None
     restart_phases: dict[str, RestartPhases] = {}
+    outages: tuple[OutageRecord, ...] = ()
     approval: ApprovalView | None = None
     standstills: dict[str, JobOutage] = {}
     stood: str | None = None

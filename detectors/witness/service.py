@@ -191,6 +191,7 @@ class Witness:
         self.history = HistoryRecorder(
             self.recent_state, self.clock, kept.with_name("history"), self.section.history_days
         )
+        self.leader.outages.source = self.history.pop_ended
         self.engine.listeners += [
             self.leader.on_signal,
             self.recent_state.on_signal,

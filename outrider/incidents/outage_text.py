@@ -2,10 +2,12 @@
 
 from typing import Final
 
+from outrider.base.plurals import counted
 from outrider.base.shell_commands import outrider_command
-from outrider.base.units import utc_text
+from outrider.base.units import duration_text, utc_text
 from outrider.incidents import PROGRAM_FAILED, UNSEEN, JobCondition, JobOutage, Lifecycle
 from outrider.incidents.maintenance import split_key
+from outrider.incidents.outage_record import OutageRecord
 from outrider.model.job_keys import name_of
 from outrider.model.refusals import ActionRefusal, RefusalKind
 
@@ -64,6 +66,33 @@ def full_text(outage: JobOutage) -> str:
     state = f" {_state_text(outage.state, outage.until)}" if outage.state else ""
     job_id = f" Job id: {outage.launch}." if outage.launch else ""
     return f"{headline(outage)} {outage.why}.{advice}{state}{job_id}"
+
+
+def cause_text(outage: OutageRecord) -> str:
+    """Return `nic.down on gpu-017`."""
+    return f"{outage.fault} on {outage.node}" if outage.node else outage.fault
+
+
+def restarter_text(outage: OutageRecord) -> str:
+    """Return who has restarted the job; empty: no one has."""
+    names = {
+        "outrider": "Outrider",
+        "operator": "an operator",
+        "other": "its launcher or scheduler",
+    }
+    return outage.operator or names.get(outage.restarted_by, "")
+
+
+def record_text(outage: OutageRecord) -> str:
+    """Return an outage that is over: its length and phases, cause, cost and restart."""
+    phases = " + ".join(f"{name} {duration_text(length)}" for name, length in outage.phases.items())
+    steps = "" if outage.steps_lost is None else f"{counted(outage.steps_lost, 'step')} and "
+    restart = f" Restarted by {who}." if (who := restarter_text(outage)) else ""
+    return (
+        f"Job {outage.job} made no steps for {duration_text(outage.seconds)} from "
+        f"{utc_text(outage.begin)} ({phases}). Cause: {cause_text(outage)}. "
+        f"Lost: {steps}{outage.gpu_hours:,.2f} GPU-hours.{restart}"
+    )
 
 
 def condition_text(condition: JobCondition) -> str:

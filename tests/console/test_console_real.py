@@ -349,14 +349,12 @@ def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
     person = User(chromium, stage.urls[0]).log_in(VIEWER, at="#/job/llama")
     person.find(".lane a[href='#/node/n00001']")
     row = person.find(".lanes tbody tr:last-child").text
-    assert "A GPU no longer answers" in row and "n00001" in row and "20 s" in row
+    assert "A GPU no longer answers" in row and "n00001" in row and "Outrider" in row
     assert person.find("#range").get_attribute("value") == "86400"
     person.find("button.outage").click()
-    person.sees("steps repeated\n20 s")
+    person.sees("steps lost\n2")
     assert "A GPU no longer answers" in person.find(".chosen").text
-    lines = person.find(".chosen").text.splitlines()
-    interrupted = float(lines[lines.index("interrupted step") + 1].removesuffix(" s"))
-    assert 0.0 < interrupted <= 10.0
+    assert "3 min" in row and "llama without steps\n3 min" in person.find(".chosen").text
     # In one call, because the time line moves on.
     fault, *others = chromium.execute_script(
         "return arguments[0].map(name => document.querySelector(name).getBoundingClientRect().x)",
@@ -364,9 +362,6 @@ def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
     )
     assert others == pytest.approx([fault, fault], abs=1)
     person.screenshot("job-outage")
-    step(16, 2, 30.0, seconds=0.001)  # the fault no longer lies within the length of a step
-    person.find(".chosen .facts > div:nth-child(3):last-child")
-    assert "interrupted step" not in person.find(".chosen").text
     assert violations(chromium) == [] and person.console_errors() == []
     assert "n00001" in person.go("#/").find("#last-day + .lines").text
 
@@ -751,16 +746,13 @@ def test_empty_and_small_sites_fit_every_width(chromium: Any, tmp_path: Path, no
 def test_an_incident_shows_its_whole_outage_and_commands_for_its_node(
     chromium: Any, stage: ConsoleSite
 ) -> None:
-    times = {"confirmed": 100.0, "resolved": 106.0}
-    recovery = {"load": 2.0, "total": 2.0}
-    phases = dict.fromkeys(("detection", "saving", "start", "setup", "restore", "first_step"), 1.0)
-    seconds = {"times": times, "recovery": recovery}
-    seconds["restart_phases"] = {"llama": phases | {"imports": 8.0}}
-    stage.put(make_incident(1, fault="node.lost", state="resolved", **seconds))
+    outage = {"job": "llama", "begin": 100.0, "end": 106.0, "seconds": 6.0, "gpu_hours": 0.5}
+    outage |= {"phases": {"stalled": 4.0, "restoring": 2.0}, "restarted_by": "other"}
+    stage.put(make_incident(1, fault="node.lost", state="resolved", outages=[outage]))
     person = User(chromium, stage.urls[0]).log_in(VIEWER, at=f"#/incident/{ONE}")
     assert person.sees("ipmitool -H n00001-bmc") and "NODE" not in person.find("pre").text
-    assert person.sees("snapshot and restart 4") and person.sees("reboot the node.")
-    assert person.sees("restart of llama") and person.sees("imports 8")
+    assert person.sees("stalled 4.0 s + restoring 2.0 s") and person.sees("reboot the node.")
+    assert person.sees("llama without steps\n6.0 s") and person.sees("its launcher or scheduler")
 
 
 #: Answers every request whose address contains a text with an error, and notes all commands.

@@ -181,7 +181,7 @@ async def test_a_history_of_format_1_is_continued(site):
     site.start(2)
     site.train(8, 10)
     await site.history.write()
-    assert (site.folder / "FORMAT").read_text() == "4\n"
+    assert (site.folder / "FORMAT").read_text() == "5\n"
     assert await site.seconds() == {"train": 110, "redo": 20}
     assert await site.history.intervals(0, "j@a") == await site.history.intervals(0)
 
@@ -300,7 +300,7 @@ async def test_rows_wait_for_a_disk_that_fails(site):
 
 def test_files_of_a_later_release_are_refused(site):
     site.folder.mkdir()
-    (site.folder / "FORMAT").write_text("5\n")
+    (site.folder / "FORMAT").write_text("6\n")
     with pytest.raises(LaterFormatError):
         site.start_witness()
 

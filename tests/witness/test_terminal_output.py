@@ -49,7 +49,10 @@ def test_an_incident_shows_its_whole_outage_and_who_was_not_notified(
     incident = {
         "times": {"confirmed": 10, "resolved": 16},
         "detection": {"quorum": 1, "total": 1},
-        "recovery": {"load": 2, "total": 2},
+        "outages": [
+            {"job": "j", "begin": 9, "end": 16, "seconds": 7, "gpu_hours": 2, "steps_lost": 1}
+            | {"phases": {"stalled": 5, "down": 2}, "fault": "nic.down", "node": "n1"}
+        ],
         "history": [
             done | {"action": "page", "detail": {"note": "no target handles incident.confirmed"}},
             done | {"action": "restart", "detail": started},
@@ -67,7 +70,8 @@ def test_an_incident_shows_its_whole_outage_and_who_was_not_notified(
         "0.00 s  finished: restart done: attempt 3 started, on n[1-2]",
         "5.00 s  restored",
         "detected in 1.00 s = quorum 1.00",
-        "whole outage 7.00 s = detection 1.00 + snapshot and restart 4.00 + load 2.00",
+        "Job j made no steps for 7.0 s from 1970-01-01 00:00:09 UTC (stalled 5.0 s + down 2.0 s). "
+        "Cause: nic.down on n1. Lost: 1 step and 2.00 GPU-hours.",
         "votes: none",
         "incident.confirmed: not sent, no target handles it",
         "job.restart.requested to slurm: done, 1 attempt",

@@ -115,7 +115,7 @@ export function JobPage({ name }) {
   if (!get.current || get.current.name !== name) get.current = { name, ask: follower(name) };
   const [job, error] = useAnswer(() => get.current.ask(), name, EVERY_MS);
   const [length, setLength] = useState(DAY_SECONDS);
-  const [intervals, intervalsError] = useAnswer(() => ask(`/console/api/intervals?name=${encodeURIComponent(name)}&since=${since(length)}`), `${name} ${length}`, INTERVALS_MS);
+  const [time, intervalsError] = useAnswer(() => ask(`/console/api/intervals?name=${encodeURIComponent(name)}&since=${since(length)}`), `${name} ${length}`, INTERVALS_MS);
   if (!job) return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${name}</p><h1>${name}</h1><${Wait} error=${error} />`;
   const facts = [
     [t("phase"), t(text(job.phase) || "unknown")], [t("step"), job.step === null ? t("unknown") : job.step], [t("loss"), figure(job.loss)],
@@ -125,7 +125,7 @@ export function JobPage({ name }) {
       [t("steps lost with a rank"), job.saving.rank_risk_steps ?? t("unknown")], [t("steps lost with a node"), job.saving.node_risk_steps ?? t("unknown")]] : []),
   ];
   const about = sorted([...state.incidents.values()].filter((incident) => concerns(incident, job)));
-  const range = rangeOf(job, intervals || [], since(length));
+  const range = rangeOf(job, time?.intervals || [], since(length));
   return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${text(job.job)}</p><h1><${Chip} state=${job.lifecycle} /> ${t("Job")} ${text(job.job)}</h1>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <${Standing} job=${job} />
@@ -135,7 +135,7 @@ export function JobPage({ name }) {
         what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: job.ranks, name: text(job.job) })} /></div>
     <div class="tools"><${Range} value=${length} set=${setLength} /></div>
     ${intervalsError ? html`<${Wait} error=${`${t("Time line")}: ${intervalsError}`} />` : null}
-    ${intervals?.length ? html`<${JobTimeline} job=${job} intervals=${intervals} incidents=${about} range=${range} />` : null}
+    ${time?.intervals.length ? html`<${JobTimeline} job=${job} ...${time} incidents=${about} range=${range} />` : null}
     <${Curves} job=${job} incidents=${about.filter((incident) => incident.response === "restart")} range=${range} />
     <section aria-labelledby="work"><h2 id="work">${t("Who works, who waits")}</h2>${job.work.length
       ? html`<${WorkMap} columns=${job.work.map(([wall, step, seconds, ranks]) => ({ wall, step, seconds, ranks }))} ranksARow=${job.ranks_a_row} slots=${job.slots} range=${range} />`

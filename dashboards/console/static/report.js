@@ -3,6 +3,7 @@ import { html } from "./vendor/preact-htm.js";
 import { Plot } from "./charts.js";
 import { Coverage } from "./coverage.js";
 import { faultText, t } from "./i18n.js";
+import { OutageTable } from "./outages.js";
 import { ask, state, useTopics } from "./store.js";
 import { figure, link, NodeLink, percent, Prose, Range, since, span, Table, text, useAnswer, useKept, Wait, When } from "./ui.js";
 
@@ -25,7 +26,7 @@ export function ReportPage() {
   const facts = [
     [t("goodput"), percent(total.goodput)], [t("GPU-hours lost"), known ? `${hours(total.lost_gpu_hours)} / ${held(total)}` : t("unknown")],
     [t("interruptions"), known ? total.interruptions : t("unknown")], ["MTBF", mtbf(total)], [t("time to detect"), times(report.detection)],
-    [t("time to recover"), times(report.recovery)], [t("incidents"), report.incidents], [t("false alarms"), report.false_alarms.length],
+    [t("length of an outage"), times(report.outage_length)], [t("incidents"), report.incidents], [t("false alarms"), report.false_alarms.length],
   ];
   const figures = [t("goodput"), t("GPU-hours"), t("GPU-hours lost"), t("interruptions"), "MTBF"];
   const row = (totals) => [totals.goodput === null ? t("unknown") : percent(totals.goodput), held(totals), hours(totals.lost_gpu_hours), totals.interruptions, mtbf(totals)];
@@ -42,6 +43,8 @@ export function ReportPage() {
       <p class="soft">${t("Each point sums {time}; the first and the last cover only a part of that.", { time: span(report.column_seconds) })}</p>` : null}
     <${Part} title=${t("GPU-hours lost by cause")} heads=${[t("cause"), t("GPU-hours"), t("share"), t("number")]} rows=${report.causes.map((lost) =>
       [cause(lost.cause), hours(lost.gpu_hours), html`<progress max=${total.lost_gpu_hours} value=${lost.gpu_hours} aria-label=${cause(lost.cause)}></progress>`, lost.times])} />
+    ${report.job_outages.length ? html`<section aria-labelledby="costliest"><h2 id="costliest">${t("Costliest outages")}</h2>
+      <${OutageTable} caption=${t("Costliest outages")} outages=${report.job_outages} hasJobs /></section>` : null}
     ${report.teams.length ? html`<${Part} title=${t("Teams")} heads=${[t("team"), ...figures]} isCompact rows=${report.teams.map((team) => [text(team.name), ...row(team)])} />` : null}
     <${Part} title=${t("Jobs")} heads=${[t("job"), ...figures]} isCompact rows=${report.jobs.map((job) => [jobName(job), ...row(job)])} />
     <${Part} title=${t("Waiting for repair")} heads=${[t("node"), t("since"), t("cause"), t("repair"), t("incident")]}

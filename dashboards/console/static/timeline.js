@@ -1,6 +1,7 @@
 // What happened in an incident, in order, and where its seconds went.
 import { html } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
+import { OutageFacts } from "./outages.js";
 import { actionText, Prose, span, text, timeOfDay } from "./ui.js";
 
 /** Moves of slots that are named; a lost rack has many. */
@@ -10,7 +11,7 @@ const titles = () => ({
   suspected: t("Suspected"), confirmed: t("Confirmed"), resolved: t("Resolved"), refuted: t("Refuted"),
   "told": t("Notification queued"), restored: t("State restored from the snapshot"), first_step: t("First new step"),
   recovering: t("The job is starting"), ack: t("Acknowledged"), approve: t("Approved"), false_alarm: t("False alarm"),
-  restarted: t("Phases of the restart"), standstill: t("A job is down"), standstill_over: t("It is no longer down"),
+  outage: t("Outage recorded"), restarted: t("Phases of the restart"), standstill: t("A job is down"), standstill_over: t("It is no longer down"),
 });
 const TONES = { suspected: "suspect", confirmed: "lost", standstill: "lost", resolved: "healthy", first_step: "healthy", refuted: "healthy" };
 
@@ -58,34 +59,12 @@ function entries({ history = [], evidence = [] }) {
   return found.sort((a, b) => a.t - b.t);
 }
 
-/** Seconds from the fault to the end of its recovery, by part. */
-function outage({ detection, recovery, times }) {
-  if (!recovery) return null;
-  const detected = detection?.total || 0;
-  const between = Math.max(0, times?.resolved - times?.confirmed - recovery.total) || 0;
-  return { detection: detected, "snapshot and restart": between, ...recovery, total: detected + between + recovery.total };
+function Durations({ incident: { detection, outages = [] } }) {
+  const parts = Object.entries(detection || {}).filter(([part, length]) => part !== "total" && length > 0);
+  return html`${detection ? html`<dl class="facts"><div><dt>${t("detection time")}</dt><dd>${span(detection.total)}</dd>
+      <dd class="parts">${parts.map(([part, length]) => `${t(part)} ${span(length)}`).join(" + ")}</dd></div></dl>` : null}
+    ${outages.map((outage, at) => html`<dl key=${at} class="facts outage-facts"><${OutageFacts} outage=${outage} /></dl>`)}`;
 }
-
-function Split({ title, seconds }) {
-  if (!seconds) return null;
-  const parts = Object.entries(seconds).filter(([part, length]) => part !== "total" && length > 0);
-  return html`<div><dt>${title}</dt><dd>${span(seconds.total)}</dd>
-    <dd class="parts">${parts.map(([part, length]) => `${t(part)} ${span(length)}`).join(" + ")}</dd></div>`;
-}
-
-/** The launcher's account of a restart, by phase. */
-function restart(phases) {
-  const names = { detection: t("detection"), saving: t("saving"), start: t("start of processes"), imports: t("imports"),
-    setup: t("set-up"), restore: t("restore"), first_step: t("first step") };
-  const parts = Object.entries(names).map(([phase, name]) => [name, phases[phase] || 0]);
-  return { ...Object.fromEntries(parts), total: parts.reduce((sum, [, length]) => sum + length, 0) };
-}
-
-/** Where the time of an incident went. */
-export const Durations = ({ incident }) => html`<dl class="facts"><${Split} title=${t("detection time")} seconds=${incident.detection} />
-  <${Split} title=${t("whole outage")} seconds=${outage(incident)} />
-  ${Object.entries(incident.restart_phases || {}).map(([job, phases]) =>
-    html`<${Split} key=${job} title=${t("restart of {job}", { job })} seconds=${restart(phases)} />`)}</dl>`;
 
 export function Timeline({ incident }) {
   const lines = entries(incident);

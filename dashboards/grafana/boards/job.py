@@ -210,12 +210,29 @@ def board() -> Board:
         open_incidents("Incidents of this job", ',job="$job"', "outrider_job_incident_open"), 24, 6
     )
     dashboard.row("Where the time goes")
+    _outage(dashboard)
     dashboard.charts(8, 8, *_TIME)
     about = "Time that ranks spent outside of training. `outrider report` breaks it down by fault."
     columns = (TableColumn("phase", "phase"), TableColumn("Value #A", "rank time", "s"))
     dashboard.add(table_panel("Lost time by phase", about, (_LOST,), columns), 8, 8)
     _ranks(dashboard)
     return dashboard
+
+
+def _outage(dashboard: Board) -> None:
+    about = "The job's newest outage with an incident, as in the console and `outrider report`."
+    queries = tuple(
+        f"max by (fault, node, restarted_by) (outrider_training_outage_{name}{{{_JOB}}}){scale}"
+        for name, scale in (("seconds", ""), ("gpu_seconds", " / 3600"))
+    )
+    columns = (
+        TableColumn("fault", "cause"),
+        NODE,
+        TableColumn("Value #A", "without steps", "s"),
+        TableColumn("Value #B", "GPU-hours lost"),
+        TableColumn("restarted_by", "restarted by"),
+    )
+    dashboard.add(table_panel("Newest outage", about, queries, columns), 24, 4)
 
 
 def _ranks(dashboard: Board) -> None:

@@ -4,7 +4,8 @@
 of nodes, `coverage-DAY.jsonl` the spans of coverage, and `accounts.json` the time that is not
 divided yet. `FORMAT` has the number of this format. In format 1, intervals and accounts have only
 the name of their job. Format 3 adds the folder of `curves`. Format 4 adds `sums-DAY.jsonl`: the
-`sums` of a day's intervals, after a line with the number of bytes that were summed.
+`sums` of a day's intervals, after a line with the number of bytes that were summed. Format 5
+adds to intervals and accounts what the record of an outage needs.
 """
 
 import contextlib
@@ -25,7 +26,7 @@ from outrider.base.system.atomic_files import replace_file
 from outrider.model.formats import check_format
 from outrider.protocol.wire import UNREADABLE
 
-FORMAT: Final = 4
+FORMAT: Final = 5
 #: The present day is summed again when it has grown by so many bytes, and by this share.
 UNSUMMED_BYTES: Final = 1 << 20
 UNSUMMED_SHARE: Final = 0.1

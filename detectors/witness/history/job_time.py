@@ -4,6 +4,7 @@ Only steps that the job had not finished before count as training. The work is c
 step of a job, whatever its number of ranks. Times are seconds since 1970.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from statistics import median
 from typing import Final, Literal
@@ -28,6 +29,8 @@ RELEASE_SECONDS: Final = 60.0
 #: Such a job is a new one if it comes back later than this, and so many are remembered.
 FORGET_SECONDS: Final = 86_400.0
 RELEASED_MAX: Final = 1_000
+#: Outages that are over, and wait for a leader.
+ENDED_MAX: Final = 1_000
 
 
 class UsageInterval(msgspec.Struct, kw_only=True, omit_defaults=True, tag="job", gc=False):
@@ -37,6 +40,9 @@ class UsageInterval(msgspec.Struct, kw_only=True, omit_defaults=True, tag="job",
         job, owner, run: as in its `Account`. Format 1 has only the first.
         id: of the job that had made the newest step when this time began.
         sweep: the name that it shares with other jobs, if that is not its own.
+        step_seconds: of a restart or a pause, the usual time of a step before it; 0: unknown.
+        started, steps_lost: of a restart, when its last attempt began and how many steps that has
+            to repeat; None: unknown, or not yet. Format 5 adds these three.
         jobs, is_stepless: only in `sums`. There, `gpus` is a mean too.
     """
 
@@ -49,6 +55,9 @@ class UsageInterval(msgspec.Struct, kw_only=True, omit_defaults=True, tag="job",
     run: str = ""
     id: str = ""
     sweep: str = ""
+    step_seconds: float = 0.0
+    started: float | None = None
+    steps_lost: int | None = None
     jobs: float = 1.0
     is_stepless: bool = False
 
@@ -65,6 +74,7 @@ class JobNow(msgspec.Struct, frozen=True, kw_only=True):
         runs: none of its ranks has stopped; `holds`: it runs or is down; `finished`: it ended well.
         has_failed: a fault has ended it, and it is not started again.
         is_down: it has an outage; `is_plain`: it will report no steps.
+        started: when its attempt began; None: unknown.
     """
 
     attempt: int
@@ -77,6 +87,7 @@ class JobNow(msgspec.Struct, frozen=True, kw_only=True):
     has_failed: bool = False
     is_down: bool = False
     is_plain: bool = False
+    started: float | None = None
 
 
 class Account(msgspec.Struct, kw_only=True):
@@ -89,6 +100,8 @@ class Account(msgspec.Struct, kw_only=True):
         launch, attempt, step: of the newest step; -1: there was none. `best`: the highest step.
         is_restarted: a later attempt has begun since.
         is_released: the job holds no GPUs; `is_finished`: it has ended well.
+        started: when the attempt began that has made no step yet, after a restart.
+        stop: the restart or pause since its last new step, with the steps repeated since.
         released_at: where its time ended when it was last released, until the next step.
         spell: the newest interval, which may still grow.
         trained, counted: GPU-seconds of training, and of every use but `unknown`.
@@ -113,11 +126,15 @@ class Account(msgspec.Struct, kw_only=True):
     is_finished: bool = False
     released_at: float | None = None
     spell: UsageInterval | None = None
+    started: float | None = None
+    stop: list[UsageInterval] = []
     trained: float = 0.0
     counted: float = 0.0
 
     def __post_init__(self) -> None:
         self.key = self.key or job_key(self.job, self.launch)  # format 1 has none
+        if self.spell is not None and self.stop and self.stop[-1] == self.spell:
+            self.stop[-1] = self.spell  # they grow together, also after they were stored
 
     def interval(self, use: Use, begin: float, end: float) -> UsageInterval:
         """Return an interval of this account."""
@@ -131,6 +148,8 @@ class Account(msgspec.Struct, kw_only=True):
             run=self.run,
             id=self.launch,
             sweep=self.sweep,
+            step_seconds=(self.usual_seconds() or 0.0) if use in ("restart", "pause") else 0.0,
+            started=self.started if use in ("start", "restart") else None,
         )
 
     def gap(self) -> UsageInterval | None:
@@ -157,11 +176,17 @@ class Account(msgspec.Struct, kw_only=True):
 
 
 class JobTime:
-    """The accounts of all jobs, by their keys. `closed`: intervals that are over, until taken."""
+    """The accounts of all jobs, by their keys.
+
+    Attributes:
+        closed: intervals that are over, until they are taken.
+        ended: the same for outages, with their intervals. One comes again after repeated steps.
+    """
 
     def __init__(self, accounts: Iterable[Account] = ()) -> None:
         self.accounts = {account.key: account for account in accounts}
         self.closed: list[UsageInterval] = []
+        self.ended: deque[list[UsageInterval]] = deque(maxlen=ENDED_MAX)
         #: The names of accounts with steps, and of some that have had them.
         self._stepping = self._names_with_steps()
 
@@ -203,10 +228,18 @@ class JobTime:
             expected = usual * steps if usual else None
             lost, work = "pause", expected if expected and _is_pause(seconds, expected) else seconds
             account.intervals = [*account.intervals[1 - INTERVALS_MAX :], seconds / steps]
+        account.started = now.started if is_restarted else None
         self._add(account, lost, wall - min(work, seconds))
+        if is_restarted and account.stop and account.stop[-1].use in ("start", "restart"):
+            account.stop[-1].steps_lost = max(0, account.best + 1 - step)
+        if account.stop and (is_restarted or step > account.best):
+            self.ended.append(list(account.stop))
+        account.started = None
         account.gpus = now.gpus
         account.launch, account.attempt, account.is_restarted = launch, now.attempt, False
         self._add(account, "train" if step > account.best else "redo", wall)
+        if step > account.best:
+            account.stop = []
         account.step = step
         self._stepping.add(account.job)
         account.best = max(account.best, step)
@@ -242,6 +275,7 @@ class JobTime:
                     self._follow_ranks(account, now, wall)
                 else:
                     account.is_restarted = start != (account.launch, account.attempt)
+                    account.started = now.started if account.is_restarted else None
                 account.seen = max(account.seen, wall)
                 account.gpus = now.gpus
         for job, account in list(self.accounts.items()):
@@ -266,15 +300,25 @@ class JobTime:
         has_started = now.attempt != account.attempt
         if account.is_restarted or has_started or now.is_down:
             self._add(account, "restart" if account.is_restarted else "unknown", account.seen)
+            account.started = wall if has_started else None
             self._add(account, "restart", wall)
+            account.started = None
+            if has_started:
+                self._end_stop(account)
         account.is_restarted = now.is_down and not has_started
         account.attempt = now.attempt
+
+    def _end_stop(self, account: Account) -> None:
+        if account.stop:
+            self.ended.append(account.stop)
+        account.stop = []
 
     def shift(self, seconds: float) -> None:
         """Follow a clock that was set by `seconds`: no time has passed, and none is counted."""
         for account in self.accounts.values():
             if account.spell is not None:
                 self.closed.append(account.spell)
+            self._end_stop(account)
             account.spell = None
             account.began += seconds
             account.until += seconds
@@ -329,6 +373,8 @@ class JobTime:
             self._add(account, gap.use, gap.end)
         if account.spell is not None:
             self.closed.append(account.spell)
+        if account.stop and not account.is_released:
+            self.ended.append(list(account.stop))
         account.spell = None
         account.is_released = True
         account.released_at = account.until
@@ -345,10 +391,16 @@ class JobTime:
         is_same = interval is not None and (interval.use, interval.gpus, interval.id) == kind
         if interval is not None and is_same and end - interval.begin <= INTERVAL_SECONDS_MAX:
             interval.end = end
+            if use == "restart":
+                interval.started = account.started
             return
         if interval is not None:
             self.closed.append(interval)
         account.spell = account.interval(use, begin, end)
+        if use in ("restart", "pause") and account.stop and account.stop[-1].use == "redo":
+            self._end_stop(account)
+        if use in ("restart", "pause", "redo") or (use == "start" and account.started):
+            account.stop.append(account.spell)
 
 
 def _is_pause(seconds: float, usual_seconds: float | None) -> bool:

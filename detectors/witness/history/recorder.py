@@ -107,6 +107,12 @@ class HistoryRecorder:
         self.follow({})
         self.time.advance(self._jobs_now(), self._clock.wall())
 
+    def pop_ended(self) -> list[list[UsageInterval]]:
+        """Return the intervals of each outage that has ended since the last call."""
+        ended = list(self.time.ended)
+        self.time.ended.clear()
+        return ended
+
     def job_states(self) -> dict[str, JobStatus]:
         """Return the state of each listed job, with its age and goodput."""
         states = self._recent.job_states()
@@ -270,6 +276,7 @@ class HistoryRecorder:
             has_failed=is_down and is_over,
             is_down=is_down,
             is_plain=history.seen is not None and history.seen.is_plain,
+            started=history.attempt_wall,
         )
 
 

@@ -1,12 +1,12 @@
 """Compute the report of a period from job time intervals, incidents and releases. No I/O."""
 
+import heapq
 import math
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from datetime import datetime
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
-from operator import itemgetter
+from operator import attrgetter
 from statistics import median
 from typing import Final
 
@@ -16,20 +16,21 @@ from detectors.ledger.incident_record import IncidentRecord
 from detectors.witness.history.coverage_log import PeriodCoverage
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
+from detectors.witness.history.outages import lost_times
 from detectors.witness.history.sums import OTHER_JOBS, stepless_runs
 from detectors.witness.status.alert_states import NOTIFY
 from outrider.catalogue.faults import MACHINE_CULPRITS
 from outrider.incidents import CONFIRMED
+from outrider.incidents.outage_record import OutageRecord
 from outrider.model.coverage import Coverage
-from outrider.model.job_keys import id_of, name_of
 
-#: How long before the last step an incident may have been opened that stopped the job, seconds.
-EARLY_SECONDS: Final = 2.0
 #: Widths of the chart's columns, seconds; the first is taken that needs no more than the maximum.
 COLUMN_SECONDS: Final = (10, 60, 300, 900, 3600, 21_600, 86_400, 604_800, 2_592_000)
 COLUMNS_MAX: Final = 60
 #: Jobs or sweeps that have a row of their own.
 JOB_ROWS_MAX: Final = 200
+#: Outages that are listed.
+OUTAGE_ROWS_MAX: Final = 20
 #: Lost time that no incident explains.
 OTHER_CAUSES: Final = {
     "start": "start, before the first step",
@@ -37,8 +38,7 @@ OTHER_CAUSES: Final = {
     "redo": "restart without an incident",
     "pause": "no steps: evaluation, checkpoint or unexplained",
 }
-#: Name and id of a job -> when faults have hit it, and their incidents, in order.
-_FaultTimes = defaultdict[tuple[str, str | None], list[tuple[float, IncidentRecord]]]
+_OPENED: Final = attrgetter("opened_wall")
 
 
 class Share(msgspec.Struct, kw_only=True):
@@ -125,6 +125,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
         recorded_since: the first time in the period of which a job's time is known.
         incidents: confirmed ones that were opened in the period, false alarms too.
         refuted: suspicions that were never confirmed, and so woke no one.
+        job_outages: the costliest of those with an incident; `outage_length`: of all failures.
         waiting: nodes that wait for a repair now; `outages`: all that were out in the period.
         notes: what the report cannot determine.
         coverage: what was watched when the report was made; None: an older witness made it.
@@ -150,6 +151,8 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     waiting: list[NodeDowntime]
     outages: list[NodeDowntime]
     false_alarms: list[IncidentLine]
+    job_outages: list[OutageRecord] = []
+    outage_length: Durations | None = None
     notes: list[str] = []
     coverage: Coverage | None = None
     period_coverage: PeriodCoverage | None = None
@@ -189,8 +192,10 @@ class Period(msgspec.Struct, frozen=True, kw_only=True):
 
     def opened_in(self) -> list[IncidentRecord]:
         """Return the incidents that were opened in the period, oldest first."""
-        found = [record for record in self.records if self.since <= _opened(record) <= self.until]
-        return sorted(found, key=_opened)
+        found = [
+            record for record in self.records if self.since <= record.opened_wall <= self.until
+        ]
+        return sorted(found, key=_OPENED)
 
 
 def site_report(
@@ -210,25 +215,30 @@ def site_report(
     owners_of = Counter(job for job, _ in owners)
     stepless = stepless_runs(intervals)
     team_of = cache(team_of)
-    for interval, record in with_causes(intervals, period.records):
-        fault = record.fault if record else None
-        is_fault = fault not in (None, "job.planned_stop")
+
+    def share_of(interval: UsageInterval) -> Share:
         row, team = interval.name, team_of(interval.job)
         if interval.owner and owners_of[row] > 1:
             row = f"{interval.owner}/{row}"
-        if (row, team) not in jobs:
-            jobs[row, team] = Share(name=row, team=team)
-        begin, end = max(interval.begin, period.since), min(interval.end, period.until)
-        hours = (end - begin) / 3600
+        return jobs.get((row, team)) or jobs.setdefault((row, team), Share(name=row, team=team))
+
+    def hours_of(interval: UsageInterval) -> float:
+        return (min(interval.end, period.until) - max(interval.begin, period.since)) / 3600
+
+    for interval in intervals:
         is_stepless = interval.is_stepless or (interval.job, interval.run) in stepless
-        jobs[row, team].interruptions += is_fault and interval.use != "redo"
-        _add(jobs[row, team], interval, hours, is_stepless=is_stepless)
-        chart.add(interval, begin, end)
-        if interval.use in OTHER_CAUSES:
-            name = fault or OTHER_CAUSES[interval.use]
-            cause = causes.setdefault(name, LostTimeCause(cause=name, is_fault=is_fault))
-            cause.gpu_hours += interval.gpus * hours
-            cause.times += interval.use != "redo"
+        _add(share_of(interval), interval, hours_of(interval), is_stepless=is_stepless)
+        chart.add(interval, max(interval.begin, period.since), min(interval.end, period.until))
+    job_outages = []
+    for lost in lost_times(intervals, period.records):
+        use = lost.intervals[0].use
+        name = lost.cause.fault if lost.cause else OTHER_CAUSES[use]
+        cause = causes.setdefault(name, LostTimeCause(cause=name, is_fault=lost.is_failure))
+        cause.gpu_hours += sum(part.gpus * hours_of(part) for part in lost.intervals)
+        cause.times += use != "redo"
+        if lost.cause and (outage := lost.outage()):
+            share_of(lost.intervals[0]).interruptions += outage.is_failure
+            job_outages.append(outage)
     teams = (
         _total(team, (row for row in jobs.values() if row.team == team))
         for team in sorted({team for _, team in jobs if team is not None})
@@ -251,8 +261,10 @@ def site_report(
         columns=chart.columns,
         incidents=len(confirmed),
         refuted=sum(record.state == "refuted" for record in opened),
-        detection=_durations(record.detection for record in real),
-        recovery=_durations(record.recovery for record in real),
+        detection=_durations([record.detection["total"] for record in real if record.detection]),
+        recovery=_durations([record.recovery["total"] for record in real if record.recovery]),
+        job_outages=heapq.nlargest(OUTAGE_ROWS_MAX, job_outages, key=attrgetter("gpu_hours")),
+        outage_length=_durations([outage.seconds for outage in job_outages if outage.is_failure]),
         offenders=_offenders(real),
         waiting=_waiting(period, outages),
         outages=_within(period, outages),
@@ -341,67 +353,7 @@ class _Chart:
                 column.lost_gpu_hours += interval.gpus * seconds / 3600
 
 
-def with_causes(
-    intervals: Sequence[UsageInterval], records: Iterable[IncidentRecord]
-) -> Iterable[tuple[UsageInterval, IncidentRecord | None]]:
-    """Yield each interval with the incident that stopped its job.
-
-    That is the first whose restart was ordered during the interval, or else the first serious one
-    that was opened in it. Repeated steps have the fault of the stop before them.
-    """
-    ordered: _FaultTimes = defaultdict(list)
-    opened: _FaultTimes = defaultdict(list)
-    for record in records:
-        if "confirmed" not in record.times or record.details.merged_into:
-            continue
-        for job in _meant(record.restarts, record) if "restart" in record.times else ():
-            ordered[job].append((_wall(record, "restart"), record))
-        if record.response in NOTIFY:
-            for job in _meant({record.subject.job or "", *(record.details.jobs or ())}, record):
-                opened[job].append((_opened(record), record))
-    for times in (*ordered.values(), *opened.values()):
-        times.sort(key=itemgetter(0))
-    last: dict[tuple[str, str], IncidentRecord | None] = {}
-    for interval in intervals:
-        run = (interval.job, interval.run)
-        if interval.use in ("restart", "pause", "start"):
-            found = _first_in(ordered, interval) if interval.use != "pause" else None
-            last[run] = found or _first_in(opened, interval)
-        yield interval, last.get(run) if interval.use in OTHER_CAUSES else None
-
-
-def _meant(names: Collection[str], record: IncidentRecord) -> set[tuple[str, str | None]]:
-    """Return the name and id of jobs of an incident, and each name with None for any id."""
-    keys = [key for key in record.details.job_keys or () if {key, name_of(key)} & {*names}]
-    without_id = set(names).difference(keys, map(name_of, keys))
-    return {
-        *((name_of(key), id_of(key)) for key in keys),
-        *((name, "") for name in without_id),
-        *((name, None) for name in (*without_id, *map(name_of, keys))),
-    }
-
-
-def _first_in(faults: _FaultTimes, interval: UsageInterval) -> IncidentRecord | None:
-    """Return the first fault during an interval, or else the last just before it.
-
-    An interval or an incident without an id, as earlier releases wrote them, matches by its name.
-    """
-    ids = (interval.id, "") if interval.id else (None,)
-    found = (_first_of(faults.get((interval.job, id_), []), interval) for id_ in ids)
-    return next(filter(None, found), None)
-
-
-def _first_of(
-    times: list[tuple[float, IncidentRecord]], interval: UsageInterval
-) -> IncidentRecord | None:
-    at = bisect_left(times, interval.begin, key=itemgetter(0))
-    if at < len(times) and times[at][0] <= interval.end:
-        return times[at][1]
-    return times[at - 1][1] if at and times[at - 1][0] >= interval.begin - EARLY_SECONDS else None
-
-
-def _durations(parts: Iterable[Mapping[str, float] | None]) -> Durations | None:
-    totals = [part["total"] for part in parts if part]
+def _durations(totals: list[float]) -> Durations | None:
     if not totals:
         return None
     return Durations(
@@ -416,7 +368,9 @@ def _offenders(records: Iterable[IncidentRecord]) -> list[Offender]:
             by_node[record.subject.node].append(record)
     return [
         Offender(
-            node=node, faults=dict(Counter(record.fault for record in own)), last=_opened(own[-1])
+            node=node,
+            faults=dict(Counter(record.fault for record in own)),
+            last=own[-1].opened_wall,
         )
         for node, own in sorted(by_node.items(), key=lambda item: (-len(item[1]), item[0]))
         if len(own) > 1
@@ -447,11 +401,11 @@ def _within(period: Period, outages: Iterable[NodeDowntime]) -> list[NodeDowntim
 def _waiting(period: Period, outages: Iterable[NodeDowntime]) -> list[NodeDowntime]:
     """Return the nodes that are quarantined or drained, or have an open fault that pages."""
     waiting = {outage.node: outage for outage in outages if outage.end is None}
-    for record in sorted(period.records, key=_opened):
+    for record in sorted(period.records, key=_OPENED):
         is_due = record.state in CONFIRMED and record.response in NOTIFY and _is_of_machine(record)
         for node in _nodes_of(record):
             if is_due or period.quarantined.get(node) == record.incident:
-                waiting.setdefault(node, _outage(record, node, _opened(record), None))
+                waiting.setdefault(node, _outage(record, node, record.opened_wall, None))
     return sorted(waiting.values(), key=lambda outage: (outage.begin, outage.node))
 
 
@@ -469,7 +423,7 @@ def _outage(record: IncidentRecord, node: str, begin: float, end: float | None) 
 def _line(record: IncidentRecord) -> IncidentLine:
     return IncidentLine(
         incident=record.incident,
-        opened=_opened(record),
+        opened=record.opened_wall,
         fault=record.fault,
         subject=" ".join(f"{key} {value}" for key, value in record.subject.names().items()),
         explanation=record.explanation,
@@ -483,12 +437,3 @@ def _is_of_machine(record: IncidentRecord) -> bool:
 
 def _nodes_of(record: IncidentRecord) -> list[str]:
     return [record.subject.node] if record.subject.node else record.details.members or []
-
-
-def _opened(record: IncidentRecord) -> float:
-    return datetime.fromisoformat(record.opened).timestamp()
-
-
-def _wall(record: IncidentRecord, event: str) -> float:
-    """Return when something happened; `times` are on the leader's clock."""
-    return datetime.fromisoformat(record.wall).timestamp() + record.times[event] - record.t

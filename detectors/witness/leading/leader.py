@@ -42,6 +42,7 @@ from detectors.ledger.protocol import (
 from detectors.ledger.view_changes import ViewReader
 from detectors.ledger.views import CouncilView, read_leader_state, read_view
 from detectors.witness.engine_runner import EngineRunner, by_urgency, start_of
+from detectors.witness.leading.ended_outages import EndedOutages
 from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.leading.restart_reports import RestartReports
 from detectors.witness.leading.snapshot_waits import (
@@ -333,6 +334,7 @@ class Leader:
         self.awaits_deliverer = False
         self._holds_page = False
         self._sweep_notices = SweepNotices()
+        self.outages = EndedOutages()
         self._recovery_times = RecoveryMilestones()
         self._restart_reports = RestartReports()
         self._filter = EventFilter()
@@ -607,7 +609,8 @@ class Leader:
             or this_round.commands
             or this_round.waits
         )
-        has_times = self._recovery_times or self._restart_reports
+        self.outages.follow(self._records, now)
+        has_times = self._recovery_times or self._restart_reports or self.outages
         is_due = has_news or (has_times and now >= self._recovery_times_due)
         is_due = is_due or (self._holds_page and not self.awaits_deliverer)
         if is_due or now >= self._bookkeeping_due:
@@ -733,6 +736,9 @@ class Leader:
         for command in this_round.commands:
             writes.add_command(command.event)
         writes.add_decisions(this_round.decisions)
+        for outage in self.outages.pop_all():
+            writes.add_outage(outage)
+            self._recovery_times_due = now + MILESTONES_SECONDS
         derived = council.state.conditions
         conditions = without_overdue_restarts(derived) if self.awaits_deliverer else derived
         self._holds_page = conditions != derived
@@ -796,6 +802,7 @@ class Leader:
         claims |= dict(writes.claims)
         self._state = replace(self._state, fence=writes.fence, verdicts=verdicts, claims=claims)
         self._records = writes.records
+        self.outages.have_incidents_changed |= bool(writes.verdicts)
         self._drop_old_records()
         self._recovery_times.watch(self._records)
         apply_changes(self._actions, this_round.waits)

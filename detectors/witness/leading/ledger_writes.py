@@ -5,6 +5,7 @@ spares. This module also decides when operators are paged, and holds launchers w
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from typing import Final
 
 import msgspec
 
@@ -31,6 +32,7 @@ from detectors.ledger.protocol import (
 )
 from detectors.ledger.views import IncidentView, read_view
 from detectors.witness import webhook_bodies
+from detectors.witness.history.outages import PLANNED_STOP
 from detectors.witness.leading.sweep_notices import SweepNotices, SweepOf
 from detectors.witness.operator_input import MOVED, MOVED_SECONDS, RELEASED, RELEASED_SECONDS
 from detectors.witness.status.alert_states import (
@@ -57,11 +59,15 @@ from outrider.incidents import (
     shifted,
     short_hash,
 )
+from outrider.incidents.outage_record import OutageRecord
 from outrider.incidents.outage_text import SUBMIT_AGAIN, full_text
 from outrider.model.fleet import Job
 from outrider.model.job_keys import by_key, by_name, name_of
 from outrider.model.node_conditions import NodeChange
 from outrider.model.restart_phases import RestartPhases
+
+#: The newest outages that an incident keeps: a failed switch may stop thousands of jobs.
+OUTAGES_MAX: Final = 100
 
 
 class LedgerWrites:
@@ -109,6 +115,8 @@ class LedgerWrites:
         self._outage_pages_due: dict[str, None] = {}
         #: Incident -> index in `outbox` of the page that the council ordered in this turn.
         self._paged: dict[str, int] = {}
+        #: Job -> the operator who has asked for its restart in this turn.
+        self._asked_by: dict[str, str] = {}
         #: Node -> the incidents whose records have it as broken.
         self._broken_by: dict[str, list[str]] = {}
         for record in records.values():
@@ -171,6 +179,8 @@ class LedgerWrites:
                 incident=event.target if about_incident else None,
             )
         )
+        if event.kind in ("restart", "move"):
+            self._asked_by[name_of(event.target)] = event.who
         if event.kind == "release":
             self._untold.discard(event.target)
             self._release(event.target)
@@ -210,6 +220,13 @@ class LedgerWrites:
             record, restart_phases={**record.restart_phases, job: phases}
         )
         self._write(record, "restarted", {"reason": f"job {job}: {phases}"})
+
+    def add_outage(self, outage: OutageRecord) -> None:
+        """Store an outage with the incident that has caused it."""
+        if (record := self.records.get(outage.incident)) is not None:
+            others = (other for other in record.outages if not other.overlaps(outage))
+            record = msgspec.structs.replace(record, outages=(*others, outage)[-OUTAGES_MAX:])
+            self._amend(record, "outage", {"reason": outage.job})
 
     def notify(
         self,
@@ -338,6 +355,11 @@ class LedgerWrites:
             details = msgspec.structs.replace(record.details, sweep=before.details.sweep)
             text = record.explanation + count_text(details.sweep)
             record = msgspec.structs.replace(record, details=details, explanation=text)
+        if change.details.merged_into:  # they pass to the better cause
+            record = msgspec.structs.replace(record, outages=())
+        if before is None and change.fault == PLANNED_STOP:
+            who = self._asked_by.get(change.subject.job or "")
+            record = msgspec.structs.replace(record, asked_by=who)
         if change.event == "confirmed" and record.detection is None:
             seconds = detection_seconds(record, self._heartbeat_seconds)
             record = msgspec.structs.replace(record, detection=seconds)
@@ -446,6 +468,7 @@ class LedgerWrites:
             record = msgspec.structs.replace(record, standstills=by_name(outages))
             self._write(record, "standstill_over", {"reason": name_of(change.job)}, t=change.t)
             return
+        record = record.with_time("down", record.times.get("down", found.since))
         found = shifted(found, self._wall - self.now)
         record = msgspec.structs.replace(
             record, standstills=by_name({**outages, change.job: found})

@@ -5,7 +5,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Set
 from itertools import accumulate
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from prometheus_client import CollectorRegistry
@@ -306,7 +306,9 @@ def totals(jobs: Iterable[JobStatus], sweeps: Iterable[Sweep]) -> Iterable[Readi
 def job_state(
     jobs: Mapping[str, JobStatus], recent: RecentState, records: Records
 ) -> Iterable[Reading]:
-    """Yield each job's state, goodput, time-outs and loader stalls."""
+    """Yield each job's state, goodput, time-outs, loader stalls and newest outage."""
+    ended = (outage for record in records.values() for outage in record.outages)
+    newest = {job_key(found.job, found.id): found for found in sorted(ended, key=attrgetter("end"))}
     stalls = Counter(
         record.subject.job
         for record in records.values()
@@ -317,6 +319,10 @@ def job_state(
         if job.goodput is not None:
             yield "outrider_training_goodput_ratio", (name,), job.goodput
         yield "outrider_training_loader_stalls", (name,), float(stalls[name])
+        if outage := newest.get(job.key) or newest.get(recent.jobs[job.key].continues):
+            labels = (name, outage.fault, outage.node, outage.restarted_by)
+            yield "outrider_training_outage_seconds", labels, outage.seconds
+            yield "outrider_training_outage_gpu_seconds", labels, outage.gpu_hours * 3600
         for node, count in recent.jobs[job.key].timeouts.most_common(NODES_MAX):
             yield "outrider_training_collective_timeouts_total", (name, node), float(count)
 

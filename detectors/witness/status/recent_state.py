@@ -118,6 +118,7 @@ class JobHistory:
         heard_t: when a running rank was heard last.
         reporter: the node that described it last, or else named it first.
         continues: the job whose charts it has taken over; `began_wall`: when its own begin.
+        attempt_wall: when its attempt began; None: it is the first that was seen.
     """
 
     key: str
@@ -144,6 +145,7 @@ class JobHistory:
     reporter: str | None = None
     continues: str = ""
     began_wall: float = 0.0
+    attempt_wall: float | None = None
 
     @property
     def exits(self) -> Collection[int]:
@@ -559,6 +561,7 @@ class RecentState:
             history.costs = HighestCosts()
             history.protection = ""
             history.events.append(self._add_job_event("attempt", None, str(attempt)))
+            history.attempt_wall = history.events[-1].wall
         return True
 
     @staticmethod

@@ -30,7 +30,7 @@ from outrider.base.shell_commands import outrider_command
 from outrider.catalogue.faults import response_name
 from outrider.incidents import ResultDetail
 from outrider.incidents.maintenance import split_key
-from outrider.incidents.outage_text import condition_text, full_text
+from outrider.incidents.outage_text import condition_text, full_text, record_text
 from outrider.model.coverage import Coverage
 from outrider.model.node_conditions import (
     REPAIRS,
@@ -61,6 +61,7 @@ EVENTS = {
     "false_alarm": "reported as a false alarm",
     "standstill": "a job is down",
     "standstill_over": "no longer down",
+    "outage": "outage recorded",
     "not_broken": "not broken by this any more",
     "first_step": "first step finished",
 }
@@ -320,12 +321,11 @@ def print_incident(incident: IncidentView) -> None:
     for line in incident.history:
         if not any(line is old for old in superseded):
             _print_whole(Text(f"  {line.t - start:8.2f} s  {plain(_event_text(line))}"))
-    for name, parts in (("detected in", incident.detection), ("whole outage", _outage(incident))):
-        if parts:
-            terms = " + ".join(
-                f"{part} {seconds:.2f}" for part, seconds in parts.items() if part != "total"
-            )
-            console.print(Text(f"  {name} {parts['total']:.2f} s = {terms}"))
+    if parts := incident.detection:
+        terms = (f"{part} {seconds:.2f}" for part, seconds in parts.items() if part != "total")
+        console.print(Text(f"  detected in {parts['total']:.2f} s = {' + '.join(terms)}"))
+    for outage in incident.outages:
+        _print_whole(Text(f"  {plain(record_text(outage))}"))
     if incident.repair not in ("", "none") and incident.state != "refuted":
         console.print(Text(f"  repair: {REPAIRS.get(incident.repair, incident.repair)}"))
     for evidence in incident.evidence:
@@ -335,18 +335,6 @@ def print_incident(incident: IncidentView) -> None:
     console.print(Text(f"  votes: {votes or 'none'}"))
     for row in incident.actions:
         _print_whole(Text(f"  {plain(_delivery_text(row))}"))
-
-
-def _outage(incident: IncidentView) -> dict[str, float] | None:
-    """Return the seconds from the fault to the end of its recovery, by part; None: no recovery."""
-    times = incident.times
-    if not incident.recovery or not times.keys() >= {"confirmed", "resolved"}:
-        return None
-    detection = (incident.detection or {}).get("total", 0.0)
-    recovery = incident.recovery["total"]
-    between = max(0.0, times["resolved"] - times["confirmed"] - recovery)
-    parts = {"detection": detection, "snapshot and restart": between}
-    return parts | incident.recovery | {"total": detection + between + recovery}
 
 
 def _delivery_text(row: DeliveryView) -> str:
