@@ -241,11 +241,13 @@ class PortLinkRule(Rule):
         """Handle a job that makes no progress: it is evidence against its ports that are down."""
         self._stalled[job] = now
         state = self.cluster.jobs.get(job)
+        has_news = False
         for port in self.table.ports.values():
             if port.down_since is not None and state is not None and port.node in state.node_ranks:
                 piece = confirmation(now, "step", Subject(job=job), text)
                 if all(piece.kind != "step" for piece in port.evidence):
                     port.evidence.append(piece)
+                    has_news = True
                 self._check_at(now)
             elif (
                 port.transport_errors
@@ -254,6 +256,8 @@ class PortLinkRule(Rule):
                 and now - port.up_t <= PEER_ERROR_SECONDS
             ):
                 self._not_recovered(port, now)
+        if has_news:  # or else the vote on the stall comes first, and its restart keeps the node
+            self.advance(now)
 
     def _not_recovered(self, port: Port, now: float) -> None:
         """Suspect a port that came back, while transport over it and the job did not."""
