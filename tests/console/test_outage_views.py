@@ -185,6 +185,8 @@ def test_faults_that_stop_no_job_have_no_outage_and_an_operators_restart_is_no_f
             getattr(site.fleet, inject)(site.job, node, 3)
         await site.emulate(25)
         assert (await site.ask(f"/console/api/intervals?name={JOB}"))["outages"] == []
+        problems = (await site.ask("/v1/status"))["health"]["problems"]
+        assert "coverage" not in [problem["check"] for problem in problems]
         await site.restart("ada")
         outage = await told_by_all_views(site, capsys)
         assert (outage["restarted_by"], outage["operator"]) == ("operator", "ada")

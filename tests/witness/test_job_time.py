@@ -8,6 +8,7 @@ import pytest
 from witness_doubles import FLEET, RecentWithEngine
 
 from detectors.witness.history import node_log
+from detectors.witness.history.outages import find_outages
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.history.report import Period, site_report
 from outrider.base.system.clock import ManualClock
@@ -95,6 +96,15 @@ async def test_only_new_steps_count_as_training(site):
     expected = {"start": 30, "train": 160, "restart": 40, "redo": 30, "pause": 60}
     assert await site.seconds() == expected
     assert site.goodput() == pytest.approx(0.5)
+    restart, pause = find_outages(await site.history.intervals(0), [])
+    assert (restart.seconds, restart.phases) == (40, {"down": 20, "restoring": 20})
+    assert (restart.steps_lost, restart.restarted_by) == (3, "other")
+    assert restart.gpu_hours == pytest.approx(2 * 70 / 3600, abs=1e-6)
+    assert (pause.phases, pause.restarted_by) == ({"stalled": 60}, "")
+    assert [find_outages(parts, []) for parts in site.history.pop_ended()[-2:]] == [
+        [restart],
+        [pause],
+    ]
 
 
 async def test_steps_that_are_reported_again_after_a_witness_restart_change_nothing(site):

@@ -19,8 +19,10 @@ from detectors.witness.control_follower import OUTAGE_REFRESH_SECONDS
 from detectors.witness.history.coverage_log import CoverageSpan, period_coverage
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
+from detectors.witness.history.outages import find_outages
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.history.report import Period, site_report
+from detectors.witness.leading.ended_outages import EndedOutages
 from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.status.metrics import Histograms, Metrics
 from detectors.witness.status.recent_state import RecentState
@@ -324,3 +326,23 @@ async def test_an_operators_restart_is_no_failure(site):
     found = site_report(period, site.history.time.closed, lambda _: None)
     assert found.total.interruptions == 1
     assert [cause.cause for cause in found.causes if cause.is_fault] == ["node.lost"]
+
+
+async def test_a_cause_that_is_confirmed_late_takes_the_outage_from_its_symptom(site):
+    stop = site.history.time.closed[1:3]
+    symptom = msgspec.structs.replace(site.records["first"], fault="job.hang")
+    ended = EndedOutages()
+    ended.source = [[], [stop]].pop
+    ended.follow({"first": symptom}, 0.0)
+    [before] = ended.pop_all()
+    details = msgspec.structs.replace(symptom.details, merged_into="second")
+    records = site.records | {"first": msgspec.structs.replace(symptom, details=details)}
+    ended.have_incidents_changed = True
+    ended.follow(records, 1.0)
+    [after] = ended.pop_all()
+    assert (before.fault, after.fault, after.incident) == ("job.hang", "node.lost", "second")
+    assert before.seconds == after.seconds == HOUR
+
+    stored = msgspec.structs.replace(records["second"], outages=(after,))
+    seen_later = [msgspec.structs.replace(stop[0], begin=stop[0].begin + 1), stop[1]]
+    assert find_outages(seen_later, (records | {"second": stored}).values()) == [after]
