@@ -116,7 +116,7 @@ def lost_times(
         if interval.use in ("train", "unknown"):
             continue
         lost = newest.get((interval.job, interval.run))
-        if lost is not None and (interval.use == "redo" or _follows(interval, lost.intervals[-1])):
+        if lost is not None and _follows(interval, lost.intervals[-1]):
             lost.intervals.append(interval)
         else:
             found.append(newest_lost := LostTime([interval]))
@@ -136,7 +136,9 @@ def lost_times(
 
 
 def _follows(interval: UsageInterval, before: UsageInterval) -> bool:
-    return before.use in ("restart", "pause") and interval.begin - before.end < 0.01
+    """Return whether an interval belongs to the same outage as the lost time before it."""
+    is_next = interval.begin - before.end < 0.01
+    return is_next and (interval.use == "redo" or before.use in ("restart", "pause"))
 
 
 def _root_cause(record: IncidentRecord, confirmed: dict[str, IncidentRecord]) -> IncidentRecord:
