@@ -90,7 +90,7 @@ sbom: tools
 
 # All benchmarks, one after the other. One that misses its goal ends with a non-zero status, and the
 # rest still run. inspect_accuracy and bmc_requests are left out: they need recordings. The long series
-# are shortened below; docs/internals/benchmarks.md has the full commands.
+# are shortened below; docs/measurements.md has the full commands.
 BENCHMARKS ?= $(filter-out inspect_accuracy bmc_requests,$(basename $(notdir $(wildcard bench/*.py))))
 bench_agent := --seconds 15 --links 3
 bench_agent_link := --times 10

@@ -4,7 +4,7 @@
 
 The nodes are emulated (`testbed/large_job`), with eight ranks each. The job starts, trains, loses a
 GPU, loses two more of which one during the restart, and loses a node; then all its ranks fail.
-docs/internals/benchmarks.md explains the figures. With `--json` the last line is one JSON object.
+docs/measurements.md has the figures. With `--json` the last line is one JSON object.
 """
 
 import argparse

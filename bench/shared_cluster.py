@@ -4,7 +4,7 @@
 
 Time is simulated. A short job starts every 17 s (5,000 a day) and runs for ten minutes. They have
 Slurm's default names, and every third fails. Then the large job loses GPUs, in turn with a twin
-that has its cluster to itself. docs/measurements.md explains the figures.
+that has its cluster to itself. docs/measurements.md has the figures.
 """
 
 import argparse

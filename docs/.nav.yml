@@ -18,12 +18,11 @@ nav:
           - how-to/tls.md
           - how-to/teams.md
           - how-to/terminal.md
-      - Train: [how-to/run.md, sdk.md, frameworks.md, how-to/check-resume.md]
+      - Train: [how-to/run.md, sdk.md, frameworks.md, how-to/check-resume.md, how-to/stuck.md]
       - Connect:
           - how-to/schedulers.md
           - how-to/connect-slurm.md
           - how-to/connect-kubernetes.md
-          - how-to/connect-hosts.md
           - how-to/alerting.md
           - how-to/prometheus.md
           - how-to/grafana.md
@@ -34,7 +33,6 @@ nav:
           - how-to/report.md
           - how-to/nodes.md
           - how-to/check-nodes.md
-          - how-to/sensors.md
           - how-to/repair.md
           - how-to/verdict.md
           - how-to/troubleshooting.md
@@ -48,26 +46,4 @@ nav:
   - Explanation:
       - explanation/*.md
       - security.md
-  - Contributors:
-      - architecture.md
-      - reference/contracts.md
-      - Internals:
-          - internals/sdk.md
-          - internals/snapshots.md
-          - internals/launcher.md
-          - internals/agent.md
-          - internals/site.md
-          - internals/threats.md
-          - internals/prometheus.md
-          - internals/check-nodes.md
-          - explanation/inspect-answers.md
-          - internals/inspect-inputs.md
-          - internals/traces.md
-      - Extend: [how-to/add-a-collector.md, how-to/add-a-message.md, how-to/add-a-rule.md, how-to/add-a-target.md]
-      - Test:
-          - testing.md
-          - internals/campaign.md
-          - how-to/chaos.md
-          - how-to/simulated-accelerator.md
-          - internals/benchmarks.md
-      - Decisions: decisions
+  - Decisions: decisions

@@ -1,4 +1,4 @@
-"""Run opened files through the stages of `inspect`, which `docs/architecture.md` describes."""
+"""Run opened files through the stages of `inspect`: split, parse, find causes, rank, judge."""
 
 from detectors.inspect.answer import Answer, FilesVerdict, JobOutcome
 from detectors.inspect.context import Context

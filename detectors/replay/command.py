@@ -298,7 +298,7 @@ def _subject_text(subject: Subject) -> str:
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path, allow_dash=True))
 @click.option(
-    "--json", "as_json", is_flag=True, help="One JSON object per line, see docs/how-to/replay.md."
+    "--json", "as_json", is_flag=True, help="One JSON object per line, see docs/reference/files.md."
 )
 @config_option
 @click.option("--quiet", is_flag=True, help="Only the summary.")

@@ -28,7 +28,7 @@ from outrider.model.node_conditions import NodeChange
 from outrider.protocol.wire import Order, rank_ranges
 from outrider.signals import Subject
 
-#: Action -> webhook type (docs/reference/contracts.md).
+#: Action -> webhook type (docs/reference/webhooks.md).
 TYPES: Final[dict[ActionName, str]] = {
     "snapshot": SNAPSHOT_TYPE,
     "quarantine": "node.quarantine.requested",

@@ -2,8 +2,8 @@
 
 `backend.install()` adds the device type `simulated` to the torch of this process, and `control`
 lets a test hold it, schedule it and count the host's waits. The kernels are the CPU's, so results
-say nothing about a GPU's speed or rounding. `docs/how-to/simulated-accelerator.md` lists each
-behaviour with its source. Importing this package does not load torch.
+say nothing about a GPU's speed or rounding. `contributing/testing.md` names its sources and
+what it leaves out. Importing this package does not load torch.
 """
 
 from typing import Final

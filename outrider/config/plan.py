@@ -4,7 +4,7 @@ import msgspec
 
 
 class PlanSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Inputs of `outrider plan` (`plan.md`).
+    """Inputs of `outrider plan` (`sizing.md`).
 
     Each key is the command's option of the same name, which takes precedence. Set one failure rate:
     `afr`, `failures_per_1000_node_days`, `mtbf_hours`, or `observed_failures` with `observed_days`.

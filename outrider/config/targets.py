@@ -274,7 +274,7 @@ class HostsTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
 
 class ExtensionTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A target or scheduler that a package registers by an entry point (`add-a-target.md`).
+    """A target or scheduler that a package registers by an entry point.
 
     ```toml
     [[alerts.extensions]]

@@ -1,7 +1,7 @@
 """The training SDK: `attach`, `run.step()` and the threads that work beside the training.
 
 Standard library only; torch is imported by `attach`, not before. The agent reads and writes the
-shared memory that `outrider.protocol` defines. docs/architecture.md has a diagram of the parts.
+shared memory that `outrider.protocol` defines. contributing/architecture.md follows a save.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -21,6 +21,11 @@ from outrider.own_packages import PACKAGES
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
+#: Pages with one example of configuration, from `docs/how-to`.
+EXAMPLE_PAGES = [
+    *("connect-slurm", "inspect", "opentelemetry", "other-tools", "prometheus", "repair"),
+    *("schedulers", "topology", "witnesses", "../faq", "../reference/webhooks"),
+]
 
 
 def test_references_are_current_and_complete() -> None:
@@ -59,7 +64,7 @@ def test_metrics_that_are_mapped_to_conventions_exist() -> None:
     assert named and named <= METRICS.keys()
 
 
-@pytest.mark.parametrize("page", ["repair", "other-tools", "opentelemetry", "prometheus", "../faq"])
+@pytest.mark.parametrize("page", EXAMPLE_PAGES)
 def test_examples_of_configuration_are_valid(page: str, tmp_path: Path) -> None:
     (block,) = re.findall(r"```toml\n(.*?)```", (DOCS / f"how-to/{page}.md").read_text(), re.S)
     (tmp_path / "site.toml").write_text(block)
@@ -74,17 +79,14 @@ def test_readme_is_short_and_its_links_lead_somewhere() -> None:
     ] == []
 
 
-def test_the_files_that_the_architecture_names_exist() -> None:
+def test_the_files_that_the_contributors_pages_name_exist() -> None:
     sources = [
         f"/{path.relative_to(ROOT)}"
         for folder in (*PACKAGES, "outrider", "testbed", "tests", "bench", "docs")
         for path in (ROOT / folder).rglob("*")
     ]
-    named = set(
-        re.findall(
-            r"(?<![*\w/.-])\w[\w/]*\.(?:py|js|toml|sh)\b", (DOCS / "architecture.md").read_text()
-        )
-    )
+    text = "".join(page.read_text() for page in (ROOT / "contributing").glob("*.md"))
+    named = set(re.findall(r"(?<![*\w/.-])\w[\w/]*\.(?:py|js|toml|sh)\b", text))
     named -= {path.name for path in ROOT.iterdir()}
     assert len(named) > 50
     assert {

@@ -1,11 +1,11 @@
-"""The example of `docs/how-to/add-a-rule.md` works as it is written."""
+"""The example of `contributing/extending.md` works as it is written."""
 
 import re
 from pathlib import Path
 
 from detectors.core.witness import rulebook
 
-GUIDE = Path(__file__).parents[2] / "docs/how-to/add-a-rule.md"
+GUIDE = Path(__file__).parents[2] / "contributing/extending.md"
 
 
 def test_the_example_rule_passes_the_example_test(monkeypatch):

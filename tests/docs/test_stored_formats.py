@@ -1,4 +1,4 @@
-"""The table of stored formats in `contracts.md` has the numbers of the code."""
+"""The table of stored formats in `contributing/formats.md` has the numbers of the code."""
 
 import re
 from pathlib import Path
@@ -52,7 +52,7 @@ NUMBERS = {
     "journal": {journal_lines.FORMAT},
     "a witness's `history/`": {history_files.FORMAT},
     "snapshot": {layout.FORMAT_VERSION, layout.FORMAT_WITHOUT_DELTAS},
-    "[node file]": {number_of(node_files._MAGIC)},
+    "node file": {number_of(node_files._MAGIC)},
     "a snapshot's description": {constant("run_identity.FORMAT")},
     "`replicas/holders`": {holders._FORMAT},
     "`ranks/`": {number_of(rank_states._MAGIC)},
@@ -73,7 +73,7 @@ NUMBERS = {
 
 
 def test_every_documented_format_number_is_that_of_the_code() -> None:
-    page = (ROOT / "docs/reference/contracts.md").read_text()
+    page = (ROOT / "contributing/formats.md").read_text()
     section = page.partition("## Stored formats")[2].partition("\n## ")[0]
     documented = {}
     for what, where, today in re.findall(r"(?m)^\| (.*?) \| (.*?) \| (\d.*?) \|", section):

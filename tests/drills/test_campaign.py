@@ -26,7 +26,7 @@ from drills.drill.campaign.results import (
     summarize,
 )
 from drills.drill.command import _choose_faults
-from drills.faults import KINDS, SHORT_NAMES, FaultKind
+from drills.faults import KINDS, SHORT_NAMES
 from drills.faults.kind import DECLARED
 from drills.harness.network import Loopback
 from drills.harness.processes import OUTRIDER
@@ -70,22 +70,6 @@ def test_kinds_expect_known_faults() -> None:
     for kind in KINDS.values():
         assert {*kind.faults, *kind.also} <= set(FAULTS), kind.name
         assert kind.faults or not kind.restarts[1], f"{kind.name}: a restart without a fault"
-
-
-def table_row(kind: FaultKind) -> str:
-    """Return a kind's row in the table of `docs/internals/campaign.md`."""
-    notified = " or ".join(f"`{fault}`" for fault in kind.faults) or "no notification"
-    fewest, most = kind.restarts
-    number = str(most) if fewest == most else f"{fewest} to {most}"
-    restarts = f"{number} restart{'s' * (most > 1)}" if most else "no restart"
-    return f"| `{kind.name}` | {kind.text} | {notified}; {restarts} |"
-
-
-def test_the_documentation_describes_every_kind() -> None:
-    page = (Path(__file__).parents[2] / "docs/internals/campaign.md").read_text()
-    section = page.partition("\n## The campaign\n")[2].partition("\n## ")[0]
-    found = [line for line in section.splitlines() if line.startswith("| `")]
-    assert found == [table_row(kind) for kind in KINDS.values()]
 
 
 def outcome(number: int, **fields: object) -> FaultOutcome:

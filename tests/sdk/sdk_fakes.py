@@ -1,4 +1,4 @@
-"""A fake agent with the protocol of docs/reference/contracts.md, and helpers of the SDK's tests."""
+"""A fake agent that speaks the protocol of the agent's socket, and helpers of the SDK's tests."""
 
 import contextlib
 import json

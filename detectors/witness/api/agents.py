@@ -1,4 +1,4 @@
-"""Routes for agents: `POST /v1/signals` and `GET /v1/orders` (docs/reference/contracts.md)."""
+"""Routes for agents: `POST /v1/signals` and `GET /v1/orders`."""
 
 import asyncio
 from base64 import b64encode

@@ -15,7 +15,7 @@ class Criteria:
         nics: the network device of each rail; empty: one rail for each GPU.
         gpu_share_min, link_share_min: of the peers' speed, below which a part is slow.
         port_share_min, nvlink_share_min: the same, of the rate of RDMA ports and of NVLinks.
-            `docs/internals/check-nodes.md` has the sources of these two.
+            `docs/how-to/check-nodes.md` has the sources of these two.
     """
 
     gpus: int = 0
