@@ -19,7 +19,8 @@ CONTINUE_VARIABLE: Final = "OUTRIDER_CONTINUE"
 #: One of format 4 may have the script's counters of epochs, and one of format 5 whether the script
 #: clears its optimizer's state. Format 6 has one digest of each argument, those of configuration
 #: files, and may have the position of a plain loader, the generators of a loader's workers, and
-#: the unattached objects that have changed, the script's generators, and transient buffers.
+#: the unattached objects that have changed, the script's generators, transient buffers, the changes
+#: after its step, the counts of other loaders, and why a value of `extra` or of a hook is missing.
 FORMAT: Final = 6
 #: Programs that start a worker with arguments of their own.
 _WORKERS: Final = ("ray/_private/workers/default_worker.py", "/ipykernel_launcher.py")
