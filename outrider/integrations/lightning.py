@@ -95,13 +95,6 @@ class OutriderCallback(Callback):  # type: ignore[misc]
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Attach to what the Trainer has made, and load the saved state into it."""
-        started = number_of(os.environ, "WORLD_SIZE") or 1
-        if started > trainer.world_size:
-            warn_once(
-                "separate_trainers",
-                f"{started} ranks were started, but the Trainer has {trainer.world_size}: they "
-                "train separately, and snapshots may stay incomplete; set devices and num_nodes",
-            )
         states = self._states = CheckpointStates(trainer, self, self._call_save_hooks)
         self._epoch_end = EpochEnd(trainer)
         self._ends_late = states.change_after_own_hook() or is_overridden(
@@ -135,6 +128,11 @@ class OutriderCallback(Callback):  # type: ignore[misc]
             if not self._accepts_loss and (why := states.why_lost()):
                 self._run.loop.report_inexact(why, certain=True)
         incomplete = "" if self._has_chosen_hooks else states.why_incomplete()
+        if (started := number_of(os.environ, "WORLD_SIZE") or 1) > trainer.world_size:
+            incomplete = (
+                f"{started} ranks were started, but the Trainer has {trainer.world_size}, so they "
+                "train separately: set `devices` and `num_nodes`"
+            )
         self._run.refusals.of_framework = states.why_not_resumable() or incomplete
         self._captured_at = trainer.global_step
 

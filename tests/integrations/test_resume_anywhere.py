@@ -306,15 +306,16 @@ def test_lightning_names_a_checkpoint_only_if_it_was_due_after_the_saved_step(st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_lightning_warns_of_ranks_that_train_separately(tmp_path, monkeypatch, caplog, ranks):
+def test_lightning_refuses_ranks_that_train_separately(tmp_path, monkeypatch):
     from outrider.sdk import attaching
+    from outrider.snapshots import RestoreError
 
-    monkeypatch.setenv("WORLD_SIZE", str(ranks))
+    monkeypatch.setenv("WORLD_SIZE", "2")
     monkeypatch.setenv("RANK", "0")
-    with_lightning(tmp_path, lambda _: None, 1, "epoch", "shuffled")
-    attaching.runs.pop().close()
-    assert ("train separately" in caplog.text) is (ranks == 2)
+    monkeypatch.setenv("OUTRIDER_SNAPSHOTS", str(tmp_path / "snapshots"))
+    with pytest.raises(RestoreError, match="train separately"):
+        with_lightning(tmp_path, lambda _: None, 1, "epoch", "shuffled")
+    attaching.runs.pop().end()
 
 
 @pytest.mark.parametrize("library", ["torch", "numpy", "python", "torchdata"])
