@@ -5,9 +5,8 @@ the batch that they prefetch, and the objects that save hooks use.
 """
 
 import contextlib
-import functools
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 
@@ -23,10 +22,10 @@ from outrider.sdk.state.epoch_counters import EpochCounters
 from outrider.sdk.state.frozen import freeze_plain, thaw
 from outrider.sdk.state.loop_state import LoopState, StepCount
 from outrider.sdk.state.passes import OrderOnly
-from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra, extra_objects
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
 from outrider.sdk.state.randomness import LoaderState, RandomGenerators
 from outrider.sdk.state.rng_state import TorchState
-from outrider.sdk.state.sample_order import has_random_sampler, own_generators
+from outrider.sdk.state.sample_order import own_generators
 from outrider.sdk.state.stamp import tensors_in
 from outrider.sdk.state.training_state import detached
 
@@ -77,10 +76,9 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
         call_before(data, _fetch_method(data), prefetch.fetches_next)
         if not options.get("skips_batches"):
             run.loop.follow(_Epochs(data, loader, prefetch, run.loop))
-    others = _OtherLoaders(accelerator._dataloaders, data)
-    if has_position and not options.get("skips_batches"):
-        others.count_batches(saved=extra_objects(extra, []).values())
+            run.unsaved.loader = inner
     if has_position:
+        others = _OtherLoaders(accelerator._dataloaders, data)
         run.loop.generators.loader_generators += others.states()
     if prefetch is not None:
         run.loop.generators.loader_generators.append(prefetch)
@@ -89,8 +87,6 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
         prefetch.repeat_next()
     if prefetch is not None and not is_stateful:
         run.refusals.counted = inner
-    if has_position and run.restored_from and (condition := others.condition()):
-        run.loop.report_inexact(condition)
     each_step = accelerator._schedulers if accelerator.step_scheduler_with_optimizer else []
     if hasattr(data, "base_dataloader"):  # which shows that the loop has continued without a call
         each_step = [*each_step, *(hook for hook in of_hooks.values() if hasattr(hook, "step"))]
@@ -98,8 +94,6 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
 
     def after_step(*_: Any) -> None:
         if accelerator.sync_gradients:  # else gradients are being accumulated
-            if (why := others.updated(steps.evaluations)) and not run.loop.own_steps:
-                run.loop.report_inexact(why, certain=True)
             steps.updated()
 
     if hasattr(data, "base_dataloader"):
@@ -219,13 +213,13 @@ class _Epochs(CountedPasses):
     """Leaves out the finished epochs for a loop that begins with an earlier one than was saved."""
 
     counters: EpochCounters
+    _loop: LoopState
 
     def __init__(self, loader: Any, state: _Loader, prefetch: _Prefetch, loop: LoopState) -> None:
-        super().__init__(loader, loop.undo_empty_epochs)
+        super().__init__(loader, loop)
         self.counters = EpochCounters(includes_first=True)
         self._state = state
         self._prefetch = prefetch
-        self._loop = loop
         self._has_looked = False
 
     def resume(self, position: Any, batches: int) -> None:
@@ -249,17 +243,18 @@ class _Epochs(CountedPasses):
             epoch = self._loader.iteration = saved["epoch"]
             if self._has_looked:  # the last pass was left without a step
                 self._state.load_state_dict(detached(saved))
-                self._after_skips()
+                self._loop.undo_empty_epochs()
                 self._prefetch.repeat_next()
             counted = self.counters.current(epoch) if self.divided is None else None
             self._has_looked = counted is None or not 0 < epoch - counted != self._was_behind
             if counted is not None and not self._has_looked:
                 self._was_behind = epoch - counted
                 if self._was_behind == 1 and "position" not in saved:
-                    self._after_skips()  # the code at the end of the saved epoch runs next
+                    self._loop.undo_empty_epochs()  # the saved epoch's end runs next
+                self._loop.rewind_loaders()
                 return False
             if self._was_behind and "position" in saved:
-                self._after_skips()
+                self._loop.undo_empty_epochs()
             elif self._was_behind:
                 self._loop.repeat_gap(lambda: None)
         self.passes = self._loader.iteration
@@ -342,44 +337,6 @@ class _OtherLoaders:
     def __init__(self, prepared: Sequence[Any], training: Any) -> None:
         self._prepared = prepared
         self._training = training
-        self._is_restored = False
-        self._was_in_pass = False
-        #: By index, the fetches of the current pass: so far, at the last update, and as restored.
-        self._fetches: dict[int, int] = {}
-        self._at_update: dict[int, int] = {}
-        self._restored: dict[int, int] = {}
-        #: One pass of these has served two steps in a row, with no evaluation between them.
-        self._trained_on: set[int] = set()
-        self._evaluations = 0
-
-    def count_batches(self, saved: Iterable[object]) -> None:
-        """Count the fetches of the loaders that `saved` lacks, or whose state lacks their order."""
-        known = set(map(id, saved))
-        for index, loader in enumerate(self._loaders()):
-            if id(loader) not in known or has_random_sampler(loader.base_dataloader):
-                call_before(loader, "begin", functools.partial(self._begins, index))
-                call_before(loader, _fetch_method(loader), functools.partial(self._fetch, index))
-
-    def _begins(self, index: int) -> None:
-        self._fetches[index] = 0
-        self._at_update.pop(index, None)
-
-    def _fetch(self, index: int) -> None:
-        self._fetches[index] = self._fetches.get(index, 0) + 1
-
-    def updated(self, evaluations: int) -> str:
-        """Note an update; return why it was wrong, if it is the first after a restore."""
-        saved, self._restored = self._restored, {}
-        if evaluations == self._evaluations:
-            self._trained_on |= {x for x, was in self._at_update.items() if was < self._fetches[x]}
-        self._evaluations = evaluations
-        self._at_update = dict(self._fetches)
-        if any(0 < self._fetches.get(index, 0) <= was for index, was in saved.items()):
-            return (
-                "a second prepared loader that the loop trains on starts over: take both batches "
-                "from `data`, as with torch.utils.data.StackDataset"
-            )
-        return ""
 
     def states(self) -> list[LoaderState]:
         """Return all that is to be recorded: this object, and the loaders' own generators."""
@@ -391,46 +348,23 @@ class _OtherLoaders:
         return [self, *map(TorchState, found)]
 
     def frozen(self) -> bytes:
-        """Return of each loader its epoch, whether it has begun a pass, and its place in one."""
+        """Return of each loader its epoch, and whether it has begun a pass."""
         return freeze_plain(
             [
                 (
                     int(loader.iteration),
                     not getattr(loader.base_dataloader, "_initial_iter_for_state_dict", False),
-                    loader in loader.gradient_state.dataloader_references,
-                    self._fetches_to_continue(index, loader),
                 )
-                for index, loader in enumerate(self._loaders())
+                for loader in self._loaders()
             ]
         )
 
-    def _fetches_to_continue(self, index: int, loader: Any) -> int:
-        """Return 0 where the next step may begin a new pass, as `zip` does with each epoch."""
-        may_end = loader.end_of_dataloader or getattr(self._training, "end_of_dataloader", False)
-        return 0 if may_end or index not in self._trained_on else self._at_update.get(index, 0)
-
     def load(self, frozen: bytes) -> None:
         """Load what `frozen` has returned."""
-        saved = thaw(frozen)
-        if not self._is_restored:  # earlier releases have saved no fetches
-            self._restored = {index: row[3] for index, row in enumerate(saved) if row[3:]}
-        self._is_restored = True
-        self._was_in_pass = any(row[2] for row in saved)
-        for loader, (epoch, has_begun, *_) in zip(self._loaders(), saved, strict=False):
+        for loader, (epoch, has_begun, *_) in zip(self._loaders(), thaw(frozen), strict=False):
             loader.iteration = epoch
             if has_begun and loader_hooks.can_observe(loader.base_dataloader):
                 _leave_first_iterator(loader.base_dataloader)
-
-    def condition(self) -> str:
-        """Return, after a restore, what completes "the resume is exact only if"; empty: nothing."""
-        if self._was_in_pass:
-            return "the loop trains on `data` alone: another prepared loader loses its position"
-        if self._loaders() and not self._is_restored:
-            return (
-                "no order of data comes from the global random generator: the other prepared "
-                "loaders start over, and draw from it at other times"
-            )
-        return ""
 
     def _loaders(self) -> list[Any]:
         return [

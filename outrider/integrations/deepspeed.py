@@ -26,6 +26,7 @@ def attach(engine: Any, **options: Any) -> Run:
     run: Run = outrider.attach(
         model=engine, optimizer=engine.optimizer, scheduler=scheduler, **options
     )
+    run.note_engine()
     run.resume(engine.global_steps)
     steps = LoopSteps(run, [engine.module], [] if scheduler is engine.lr_scheduler else [own])
 

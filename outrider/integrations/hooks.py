@@ -58,15 +58,11 @@ class LoopSteps:
         models: whose forward passes are watched.
         schedulers: and other objects whose `step` the loop calls after each update; the step ends
             with the last of them.
-
-    Attributes:
-        evaluations: forward passes so far that were not for training.
     """
 
     def __init__(self, run: Run, models: Iterable[Any], schedulers: Iterable[Any] = ()) -> None:
         self._run = run
         self._is_open = False
-        self.evaluations = 0
         self._schedulers = {id(scheduler): scheduler for scheduler in schedulers}
         #: Those that were not called yet since the update.
         self._awaited: set[int] = set()
@@ -101,7 +97,6 @@ class LoopSteps:
 
     def _before_forward(self, model: Any, _: Any) -> None:
         if not (model.training and torch.is_grad_enabled()):
-            self.evaluations += 1
             if not self._is_open:
                 self._run.phase("eval")
             return

@@ -56,6 +56,7 @@ def attach(
     """
     chunks = model if isinstance(model, Sequence) else [model]
     run: Run = outrider.attach(model=chunks, optimizer=optimizer, scheduler=scheduler, **options)
+    run.note_engine()
     run.resume(iteration)
     steps = LoopSteps(run, chunks, [scheduler] if scheduler else [])
 

@@ -101,6 +101,9 @@ class Refusals:
         if self._loop.passes is not None:
             self._loop.passes.check_step()
         _refuse_outside_check(self._loop.refusal)
+        if self._is_active and self._identity.slot == 0:
+            self._loop.guarded(self._unsaved.check_loaders)
+            _refuse_outside_check(self._unsaved.refusal)
         if not self._is_active or self._has_ended:
             return
         if (passes := self._loop.passes) is not None:

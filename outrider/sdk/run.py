@@ -226,6 +226,10 @@ class Run:
         """Note that an integration trains with DDP, but has only the models inside it."""
         self._state.is_wrapped_in_ddp = True
 
+    def note_engine(self) -> None:
+        """Note that an integration ends each step with the optimizer, before any average."""
+        self._state.ends_with_optimizer = True
+
     def open_previous_copies(self) -> io.FileIO | None:
         """Open the agent's copy area of this slot's last attempt; None: there is none."""
         return self._start.open_previous_copies()

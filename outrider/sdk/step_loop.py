@@ -326,7 +326,7 @@ class StepLoop:
             except Exception as error:  # the script's own code
                 warn_once("probe", f"probe failed, snapshots are saved without it: {error!r}")
         copies = partial(self._make_copies, step, due=due, common=common)
-        if not self._loop.framework and self._state.has_masters and self._state.has_averages:
+        if (stamp := self._progress.boundary.stamp) is not None and stamp.awaits_extra:
             self._held_copies = copies
         else:
             copies()
@@ -385,6 +385,7 @@ class StepLoop:
         if (end := self._loop.step_ended(step, can_be_saved=changed)) is not None:
             losses = tuple(self._parts.training.losses.recent)
             stamp = self._state.stamp(end.small, samples=not self._device.is_capturing())
+            stamp.awaits_extra = self._state.may_await_average and not self._loop.framework
             ended = self._device.record_events() if self._runs_behind else None
             if ended is not None:
                 self._device_steps.step_ended(step, ended)

@@ -162,7 +162,7 @@ def train_validating(network, folder, attached, variant):
         torch.utils.data.DataLoader(network.data, 4),
     )
     if attached:
-        with_accelerate.attach(accelerator, data=loader)
+        with_accelerate.attach(accelerator, data=loader, seed=1 if variant == "seed" else None)
     for _ in range(loader.iteration, 3):
         for batch in loader:
             accelerator.backward(model(batch)["loss"])

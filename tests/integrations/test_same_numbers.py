@@ -148,21 +148,26 @@ def test_lightnings_swa_is_refused_before_the_first_step(scripts, tmp_path):
 @pytest.mark.parametrize("use", ["training", "in extra"])
 def test_accelerate_is_refused_if_a_second_training_loader_starts_over(scripts, tmp_path, use):
     job = (scripts.train_with_two_loaders, use)
-    with pytest.raises(AssertionError, match=r"second prepared loader .* OUTRIDER_CONTINUE"):
-        scripts.run_job(tmp_path, *job, fault=("in a step", 2))
+    with pytest.raises(AssertionError, match=r"second loader.* OUTRIDER_CONTINUE"):
+        scripts.run_job(tmp_path, *job)
 
 
 @pytest.mark.slow(quick=["validation-2"])
-@pytest.mark.parametrize(
-    ("use", "step"), [("validation", 2), ("training", 4), ("in extra, in order", 3)]
-)
+@pytest.mark.parametrize(("use", "step"), [("validation", 2), ("in extra, in order", 3)])
 def test_accelerate_goes_on_if_a_second_loader_changes_no_step(
     scripts, undisturbed, tmp_path, use, step
 ):
     job = (scripts.train_with_two_loaders, use)
     steps, lines = scripts.run_job(tmp_path, *job, fault=("in a step", step))
     assert steps == undisturbed(*job), lines
-    assert any("another prepared loader loses its position" in line for line in lines), lines
+
+
+@pytest.mark.slow
+def test_accelerate_with_a_seed_keeps_the_state_of_a_validation_loader(scripts, tmp_path):
+    job = (scripts.train_validating, "seed")
+    steps, lines = scripts.run_job(tmp_path, *job, fault=("in a step", 6))
+    assert steps == scripts.run_job(tmp_path / "whole", *job)[0], lines
+    assert not any("exact only if" in line for line in lines), lines
 
 
 @pytest.mark.slow(quick=["Noise-12-in a step-6"])

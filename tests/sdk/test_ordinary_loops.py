@@ -1,7 +1,6 @@
 """Loop shapes and samplers: attaching changes no number, and a kill none without a word."""
 
 import functools
-import itertools
 import warnings
 
 import pytest
@@ -210,14 +209,6 @@ def test_an_error_after_the_empty_rest_of_an_epoch_is_explained(tmp_path):
     assert _start(tmp_path, loop)[0] == 0
     status, _, lines = _start(tmp_path, loop, 2)
     assert status and any("the loop over the loader was empty" in line for line in lines), lines
-
-
-def test_a_loop_over_batches_that_it_has_kept_is_warned_of(tmp_path):
-    def loop(s):
-        for batch in itertools.islice(itertools.cycle(s.loader), 30):
-            s.step(batch)
-
-    assert any("itertools.cycle" in line for line in _start(tmp_path, loop)[2])
 
 
 def test_a_parameter_group_that_comes_later_is_warned_of_and_refused_with_a_way_out(tmp_path):

@@ -22,6 +22,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader, sampler
 
 import outrider
 from outrider.snapshots import writer
+from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import step_folders
 
 pytestmark = pytest.mark.real
@@ -134,6 +135,7 @@ REFUSED = {
     "only watched": {"prepare": given(scaler=object())},
     "may return to its place": {"begin": lambda s: s.run.resume(0)},
     "took no batch": {"batches": lambda s: torch.ones(4, 1)},
+    "`itertools.cycle`": {"batches": lambda s: itertools.islice(itertools.cycle(s.loader), 9)},
     "another thread": {"batches": in_a_thread},
     "hard links": {"prepare": has_no_links},
     "must be letters": {"prepare": lambda _: os.environ.update(OUTRIDER_JOB="lr=3e-4")},
@@ -182,6 +184,28 @@ def test_an_average_that_a_resume_would_lose_is_refused(tmp_path, is_attached, c
     assert steps <= 3 and cause in message
 
 
+def test_a_copy_waits_for_the_average_that_follows_the_step_of_an_engine(tmp_path):
+    def prepare(s):
+        s.average = s.options["extra"] = copy.deepcopy(s.model)
+
+    def begin(s):
+        s.run.note_engine()
+        s.run.restore()
+
+    def between(s):
+        with pytest.raises(SnapshotError, match="kept changing"):
+            s.run.copier.copy("stall", seconds=0)
+        with torch.no_grad():
+            s.average.weight.lerp_(s.model.weight, 0.5)
+
+    def batches(s):
+        return (batch + s.average.weight.item() for batch in s.loader)
+
+    parts = {"prepare": prepare, "begin": begin, "between": between, "batches": batches}
+    steps, _ = killed_at(tmp_path, [6], **parts)
+    assert len(steps) == 8 and steps == killed_at(tmp_path / "whole", [], **parts)[0]
+
+
 def test_a_restart_is_refused_if_it_would_lose_a_model_that_changes_rarely(tmp_path):
     def training(epochs, *, is_attached=False):
         def prepare(s):
@@ -216,54 +240,69 @@ def test_a_restart_is_refused_from_the_first_change_of_a_model_that_is_not_attac
 
 
 @pytest.mark.parametrize(
-    ("kind", "order", "is_refused"),
+    ("kind", "order"),
     [
-        (DataLoader, {"shuffle": True}, True),
-        (DataLoader, {}, False),
-        (StatefulDataLoader, {"sampler": torch.utils.data.RandomSampler(range(9))}, True),
-        (StatefulDataLoader, {"shuffle": True}, False),
+        (DataLoader, {"shuffle": True}),
+        (DataLoader, {}),
+        (StatefulDataLoader, {"sampler": torch.utils.data.RandomSampler(range(8))}),
     ],
 )
-def test_a_second_loader_whose_order_would_be_lost_is_refused(tmp_path, kind, order, is_refused):
+def test_a_second_loader_that_would_start_over_is_refused(tmp_path, kind, order):
     def prepare(s):
-        s.second = kind(range(9), **order)
+        s.second = kind(s.loader.dataset, 2, **order)
         s.options["extra"] = s.second if kind is StatefulDataLoader else None
 
-    def begin(s):
-        s.run.restore()
-        s.rows = iter(s.second)
-
-    train = script(prepare, begin=begin, between=lambda s: next(s.rows))
-    status, steps, lines = attempt(tmp_path, train)
-    assert (status, len(steps)) == ((1, 2) if is_refused else (0, 8)), lines
-    assert any("second loader" in line for line in lines) == (is_refused or kind is DataLoader)
+    train = script(prepare, batches=lambda s: map(sum, zip(s.second, s.loader, strict=True)))
+    count, message = refusal(attempt(tmp_path, train))
+    assert count == 1 and "second loader" in message
+    assert attempt(tmp_path / "on", train, OUTRIDER_CONTINUE="1")[0] == 0
 
 
-@pytest.mark.parametrize("shares_data", [False, True])
-def test_a_second_shuffled_loader_in_zip_is_refused(tmp_path, shares_data):
+def test_a_restart_is_refused_if_a_second_loader_has_begun_late(tmp_path):
     def batches(s):
-        second = DataLoader(s.loader.dataset if shares_data else torch.ones(8, 1), 2, shuffle=True)
-        return map(sum, zip(s.loader, second, strict=True))
+        rows = iter(DataLoader(torch.ones(8, 1)))
+        return (batch + (next(rows) if s.run.next_step > 3 else 0) for batch in s.loader)
 
-    count, message = refusal(attempt(tmp_path, script(batches=batches)))
-    assert count == 2 and "the second loader of the loop" in message
-    assert attempt(tmp_path / "on", script(batches=batches), OUTRIDER_CONTINUE="1")[0] == 0
+    steps, lines = killed_at(tmp_path, [7], batches=batches)
+    assert len(steps) == 7 and "RestoreError: the loop takes batches from a second" in lines[-1]
 
 
-@pytest.mark.parametrize("form", ["second in zip", "first in zip", "one iterator"])
-def test_a_second_loader_in_extra_resumes_exactly(tmp_path, form):
+def endless(loader):
+    while True:
+        yield from loader
+
+
+@pytest.mark.parametrize(
+    ("length", "form", "faults"),
+    [(6, "second", [6, 10]), (3, "first", [3, 6]), (6, "first", [6, 8]), (3, "endless", [6, 10])],
+)
+def test_a_second_loader_in_extra_resumes_exactly(tmp_path, length, form, faults):
     def prepare(s):
-        s.second = s.options["extra"] = StatefulDataLoader(torch.rand(24, 1), 2, shuffle=True)
+        rows = torch.rand(2 * length, 1)
+        s.second = s.options["extra"] = StatefulDataLoader(rows, 2, True, collate_fn=add_noise)
+        random.seed(0)
+        np.random.seed(0)
 
     def batches(s):
-        pair = [s.loader, iter(s.second) if form == "one iterator" else s.second]
-        is_first = form == "first in zip"
-        for _ in s.run.epochs(3) if is_first else range(3):
-            yield from map(sum, zip(*pair[:: -1 if is_first else 1], strict=False))
+        pair = [endless(s.second) if form == "endless" else s.second, s.loader]
+        for _ in range(3):
+            yield from map(sum, zip(*pair[:: -1 if form == "second" else 1], strict=False))
 
     parts = {"prepare": prepare, "batches": batches, "epochs": 1}
-    steps, _ = killed_at(tmp_path, [6, 10], **parts)
+    steps, _ = killed_at(tmp_path, faults, **parts)
     assert steps == killed_at(tmp_path / "whole", [], **parts)[0]
+
+
+def test_a_resume_is_refused_if_a_loader_in_extra_is_at_another_batch(tmp_path):
+    def prepare(s):
+        s.second = s.options["extra"] = StatefulDataLoader(torch.rand(12, 1), 2)
+
+    def batches(s):  # skips the rest of the saved pass, so `second` begins no new one
+        for _ in range(s.run.next_step // 4, 3):
+            yield from map(sum, zip(s.loader, s.second, strict=False))
+
+    steps, lines = killed_at(tmp_path, [4], prepare=prepare, batches=batches, epochs=1)
+    assert len(steps) == 4 and "at another batch" in lines[-1]
 
 
 @pytest.mark.parametrize("place", ["evaluation", "stream"])

@@ -54,7 +54,7 @@ def find_own_state(
         moments |= read_moments(own)
     except ValueError as error:
         raise RestoreError(f"step {saved.step}: the state of its loop: {error}") from None
-    is_gone = bool(in_shard and not own and end["random"])
+    is_gone = bool(in_shard and not own) and any("loader" not in kind for kind in end["random"])
     if in_shard and not own:
         _report_lost_objects(identity, facts)
         alike = saved.same_random(identity.slot)

@@ -468,6 +468,8 @@ class Copier:
         """
         why = ""
         if (stamp := boundary.stamp) is not None:
+            if stamp.awaits_extra and not ignored:
+                return False
             try:
                 groups = self._state.tensor_groups()
             except RuntimeError:  # a dict grew during iteration

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from outrider.sdk.state.epoch_counters import EpochCounters
 from outrider.sdk.state.loader_positions import length_of
+from outrider.sdk.state.passes import Loop
 from outrider.sdk.state.training_state import detached
 from outrider.sdk.torch_patches import Function
 
@@ -25,7 +26,7 @@ class CountedPasses:
     """Observes a loader whose `__iter__` is a generator function.
 
     Args:
-        after_skips: called at the saved pass, if earlier ones were run without batches.
+        loop: learns of the earlier passes that are run without batches.
 
     Attributes:
         passes, counters, divided: as in `Passes`.
@@ -34,9 +35,9 @@ class CountedPasses:
         repeats_epoch: the loop takes its epochs from `Run.epochs`.
     """
 
-    def __init__(self, loader: Any, after_skips: Callable[[], None]) -> None:
+    def __init__(self, loader: Any, loop: Loop) -> None:
         self._loader = loader
-        self._after_skips = after_skips
+        self._loop = loop
         self.passes = self._was_behind = 0
         self.counters: EpochCounters | None = None
         self.divided: float | None = None
@@ -107,9 +108,10 @@ class CountedPasses:
         if saved is not None and counted is not None:
             if 0 < self.passes - counted != self._was_behind:
                 self._was_behind = self.passes - counted
+                self._loop.rewind_loaders()
                 return False
             if self._was_behind:
-                self._after_skips()
+                self._loop.undo_empty_epochs()
         self._saved = None
         self._is_counted = False
         if saved is None:
@@ -138,8 +140,8 @@ class IteratorPasses(CountedPasses):
     The script may use that object in other ways, so only built-in ones are wrapped.
     """
 
-    def __init__(self, loader: Any, after_skips: Callable[[], None]) -> None:
-        super().__init__(loader, after_skips)
+    def __init__(self, loader: Any, loop: Loop) -> None:
+        super().__init__(loader, loop)
         self._length = length_of(loader)
         if _can_patch(loader, "__next__"):
             kind: Any = type(loader)

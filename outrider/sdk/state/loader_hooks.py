@@ -50,6 +50,36 @@ def scripts_loader(loader: Any) -> Any:
     return getattr(loader, "__dict__", {}).get("counts_for", loader)
 
 
+def load_in_place(loader: Any, position: Any, before_fetch: Callable[[], None]) -> None:
+    """Set the position of torchdata's loader, also in the iterator that the script may hold."""
+    held = loader._iterator
+    loader.load_state_dict(position)
+    with sys.modules["torch"].random.fork_rng(devices=()):  # a new iterator draws a seed
+        loader.state_dict()
+    if held is not None:
+        made = loader._iterator
+        held.__dict__, made.__dict__ = made.__dict__, held.__dict__  # `made` ends the old workers
+        loader._iterator = held
+    observers[loader._iterator] = _FirstFetch(loader, before_fetch)
+
+
+class _FirstFetch:
+    """Lets `iter` begin a new pass again, once the loaded one is in use."""
+
+    def __init__(self, loader: Any, hook: Callable[[], None]) -> None:
+        self.loader = loader
+        self._hook = hook
+
+    def iterate(self, plain: Callable[[], Any]) -> Any:
+        return plain()
+
+    def fetch(self, iterator: Any, plain: Callable[[Any], Any]) -> Any:
+        del observers[iterator]
+        self.loader._initial_iter_for_state_dict = False
+        self._hook()
+        return plain(iterator)
+
+
 def forget(observer: Observer) -> None:
     """Stop calling an observer."""
     for key in [key for key, registered in observers.items() if registered is observer]:

@@ -5,6 +5,7 @@ its GPU. The method is replaced in its class, once; torchdata's loader calls it 
 """
 
 import collections
+import itertools
 import sys
 import threading
 import time
@@ -24,8 +25,8 @@ Fetch = tuple[int, int]
 class _Thread(threading.local):
     def __init__(self) -> None:
         self.fetches: collections.deque[Fetch] = collections.deque(maxlen=_FETCHES_MAX)
-        #: For each of them its iterator; None: gradients were off, as in an evaluation.
-        self.iterators: collections.deque[Any] = collections.deque(maxlen=_FETCHES_MAX)
+        self.is_fetching = False
+        self.sources: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 
 _thread = _Thread()
@@ -40,20 +41,17 @@ def install() -> None:
 
 def fetches_since(since_ns: int) -> list[Fetch]:
     """Return this thread's fetches, the newest first, without those inside another one."""
-    found: list[Fetch] = []
-    for fetch in reversed(_thread.fetches):
-        if fetch[1] <= since_ns:
-            break
-        if not found or fetch[1] <= found[-1][0]:
-            found.append(fetch)
-    return found
+    return list(itertools.takewhile(lambda x: x[1] > since_ns, reversed(_thread.fetches)))
 
 
-def iterators_since(since_ns: int) -> list[Any]:
-    """Return the iterators of those fetches that still exist, and may feed the training."""
-    sources = dict(zip(_thread.fetches, _thread.iterators, strict=False))
-    found = (source() for fetch in fetches_since(since_ns) if (source := sources[fetch]))
-    return list({id(iterator): iterator for iterator in found if iterator is not None}.values())
+def pop_sources() -> dict[Any, int]:
+    """Return the iterators that this thread has asked since the last call, and their counts before.
+
+    Left out are those that are gone, those inside another loader, and fetches without gradients.
+    """
+    sources = dict(_thread.sources)
+    _thread.sources.clear()
+    return sources
 
 
 def seconds_after(fetches: list[Fetch], since_ns: int) -> float:
@@ -64,12 +62,18 @@ def seconds_after(fetches: list[Fetch], since_ns: int) -> float:
 def _timed(plain: Function) -> Function:
     def fetch(iterator: Any) -> Any:
         global last_end_ns  # noqa: PLW0603 - the method belongs to the whole process
+        is_nested = _thread.is_fetching
+        if not is_nested and sys.modules["torch"].is_grad_enabled():
+            _thread.sources.setdefault(iterator, iterator._num_yielded)
+        _thread.is_fetching = True
         begin = time.monotonic_ns()
-        batch = plain(iterator)
+        try:
+            batch = plain(iterator)
+        finally:
+            _thread.is_fetching = is_nested
         end = last_end_ns = time.monotonic_ns()
-        _thread.fetches.append((begin, end))
-        has_gradients = sys.modules["torch"].is_grad_enabled()
-        _thread.iterators.append(weakref.ref(iterator) if has_gradients else None)
+        if not is_nested:
+            _thread.fetches.append((begin, end))
         return batch
 
     return fetch

@@ -63,6 +63,7 @@ class StepEndState(TypedDict, total=False):
         unattached: see `UnsavedState`.
         drawn: the script's own generators that have changed before each `next` so far.
         clears_moments: it was seen to empty an optimizer's state between two steps.
+        batches_taken: the counts of the loaders in `extra` as the next step begins.
         changes: see `between_steps.Changes`; it is added as the next step begins.
     """
 
@@ -86,6 +87,7 @@ class StepEndState(TypedDict, total=False):
     unattached: dict[str, str]
     drawn: list[str]
     clears_moments: bool
+    batches_taken: list[int]
     changes: tuple[dict[str, bytes], dict[str, int]]
 
 
@@ -177,7 +179,7 @@ class LoopState:
             self._observers.append(self.passes)
         self._counted: CountedPasses | None = None
         if states is not None and not self.passes and CountedPasses.can_observe(state.data):
-            self._counted = CountedPasses(state.data, self.undo_empty_epochs)
+            self._counted = CountedPasses(state.data, self)
         #: Sees every batch of the script's loop, unlike the observer that `before_restore` may add.
         self._batches = self.passes or self._counted
         if self._batches is not None:
@@ -218,6 +220,12 @@ class LoopState:
         self._restored: ShardFacts | None = None
         #: Of the restored tensors, if the script had changed some after that step.
         self._restored_sums: dict[str, int] = {}
+        #: The objects in `extra` that have the position of a loader.
+        self._other_loaders: list[tuple[str, str]] = []
+        self._saved_taken: list[int] | None = None
+        #: One of them has given its batch for the first step, and may have drawn random numbers.
+        self._other_has_fetched = False
+        state.before_other_fetch = self._other_loader_fetches
 
     @property
     def generators(self) -> RandomGenerators:
@@ -295,6 +303,8 @@ class LoopState:
             if self._observers
             else self.orders,
         }
+        if not self._end:
+            self._other_loaders = _with_positions(end["small"])
         if self._enumerated is not None:
             end["enumerated"] = self._enumerated
         if self._at_start:
@@ -366,7 +376,24 @@ class LoopState:
             self.add_to_end({"clears_moments": True})
         if self.unattached and "unattached" not in self._end:
             self.add_to_end({"unattached": self.unattached})
+        if self._other_loaders:
+            self.guarded(self._check_other_loaders)
         self._parts = None
+
+    def _check_other_loaders(self) -> None:
+        extra = self._state.others["extra"]
+        states = [
+            x.state_dict() for key, x in extra.items() if ("extra", key) in self._other_loaders
+        ]
+        taken = list(map(loader_positions.batches_of, loader_positions.positions_in(states)))
+        self.add_to_end({"batches_taken": taken})
+        saved, self._saved_taken = self._saved_taken, None
+        if saved not in (None, taken):
+            self.report_inexact(
+                "a loader in `extra` is at another batch than it was: take the epochs from "
+                "`run.epochs`, or both batches from `data`, as with StackDataset",
+                certain=True,
+            )
 
     def add_to_end(self, facts: StepEndState) -> None:
         """Add to the record of the last step what is known only as the next one begins."""
@@ -389,6 +416,10 @@ class LoopState:
         """Note that the script had only peeked at the saved pass, and begins it again."""
         self._is_back = False
 
+    def pass_was_left(self) -> None:
+        """Note that the script has gone on from the saved pass without a step."""
+        self._is_back |= self._resume is not None and "next" not in self._resume.moments
+
     def pass_begins(self, *, in_place_of_rest: bool = False) -> None:
         """Note a new pass; `in_place_of_rest`: the script did not return to the saved one."""
         resume = self._resume
@@ -408,7 +439,7 @@ class LoopState:
 
     def _random(self) -> RandomState:
         generators = self._generators
-        return generators.capture_adopted() if generators.reseeds else generators.capture()
+        return generators.capture_unseeded() if generators.reseeds else generators.capture()
 
     def _reach(self, at: str) -> None:
         if self._resume is not None:
@@ -462,6 +493,8 @@ class LoopState:
         self._is_resharded = resume.is_resharded
         self._has_lost_state = resume.is_resharded or bool(resume.lost)
         self._at_start = end.get("at_start", [])
+        self._other_loaders = _with_positions(end.get("small", {}))
+        self._saved_taken = end.get("batches_taken")
         if is_own and (sums := end.get("changes", ({}, {}))[1]):
             with contextlib.suppress(SnapshotError):  # parameters that are not listed yet
                 self._restored_sums = read_sums(self._state, sums)
@@ -511,7 +544,7 @@ class LoopState:
         if self.framework and self._batches is not None:
             self._batches.counters = None
         if not (self._batches or self.framework) and IteratorPasses.can_observe(self._state.data):
-            self._counted = IteratorPasses(self._state.data, self.undo_empty_epochs)
+            self._counted = IteratorPasses(self._state.data, self)
             self._counted.counters = EpochCounters()
         if self._state.data is None and not (self.framework or self._generators.reseeds):
             hook = functools.partial(self.guarded, self._plain_pass_begins)
@@ -559,17 +592,25 @@ class LoopState:
         if self._resume is not None:
             info(_EMPTY_EPOCHS, always=self._should_log)
             small = self._resume.end.get("small", {})
-            self._state.load_small(small, small)
-            self.at_saved_step(self._held_back)
+            self._state.load_small(small, small.keys() - self._other_loaders)
+            if not self._other_has_fetched:
+                self.at_saved_step(self._held_back)
 
     def rewind_loaders(self) -> None:
-        """Set back the loaders in `extra`, before `zip` makes their next iterators."""
-        small = self._resume.end.get("small", {}) if self._resume is not None else {}
-        for name, loader in self._state.others["extra"].items():
-            if ("extra", name) in small and loader_hooks.can_observe(loader):
-                loader._initial_iter_for_state_dict = True  # the script may hold an unused iterator
-                changed = _changed(small, self._state.small.capture())
-                self._state.load_small(changed, [("extra", name)])
+        """Set back the loaders in `extra`, after a pass without batches."""
+        if self._resume is not None and self._other_loaders:
+            saved = self._resume.end["small"]
+            moved = _changed(saved, self._state.small.capture())
+            extra = self._state.others["extra"]
+            # Also one that has not moved: `iter` has used up its loaded position.
+            keys = [x for x in saved if x in moved or loader_hooks.can_observe(extra.get(x[1]))]
+            self._state.load_small(saved, {*keys} & {*self._other_loaders})
+            self._other_has_fetched = False
+
+    def _other_loader_fetches(self) -> None:
+        if not (self._is_back or self._other_has_fetched or self.own_steps or self.repeats_gap):
+            self.at_saved_step(self._held_back)
+            self._other_has_fetched = True
 
     def keep_own(self, before: Moment, position: Any) -> None:
         """Set again what the script had loaded from its own checkpoint of the restored step.
@@ -772,21 +813,19 @@ class LoopState:
         """
         small = {**resume.end.get("small", {}), **moment.small}
         keys = set(moment.small)
-        if self.passes is not None and self.passes.skipped:
-            keys = set(small)
-            info(_EMPTY_EPOCHS, always=self._should_log)
-            self.passes.skipped = False
-        elif self._before_head is not None:
+        if self._before_head is not None:
             small = {**self._before_head, **moment.small}
-            keys |= set(_changed(small, self._state.small.capture()))
+            keys |= small.keys() - self._other_loaders
         elif self._state.scheduler_step() != self._scheduler_step:
             keys |= {key for key in small if key[0] != "extra"}
         self._before_head = None
-        # A loader that loads a state leaves its iterator, and draws a seed when it is next read.
-        self._state.load_small(_changed(small, self._state.small.capture()), keys)
-        differing = {kind for kind, _ in _changed(small, self._state.small.capture())}
-        self._generators.apply({**resume.end.get("random", {}), **moment.random})
-        if not self.framework and "optimizer" in differing:
+        changed = _changed(small, self._state.small.capture())
+        self._state.load_small(changed, keys)
+        random = {**resume.end.get("random", {}), **moment.random}
+        if self._other_has_fetched and not resume.moments:
+            random = {kind: state for kind, state in random.items() if kind in self._held_back}
+        self._generators.apply(random)
+        if not self.framework and any(key[0] == "optimizer" for key in changed.keys() - keys):
             self.report_inexact(
                 "the script has changed the optimizer's settings since restore() on purpose. If "
                 "code at the head of an epoch ran a second time, use `for epoch in run.epochs(N)`"
@@ -904,6 +943,10 @@ class LoopState:
 
 def _digest(item: tuple[object, bytes]) -> bytes:
     return hashlib.blake2b(repr(item[0]).encode() + item[1], digest_size=8).digest()
+
+
+def _with_positions(small: SmallValues) -> list[tuple[str, str]]:
+    return [key for key, frozen in small.items() if loader_positions.has_position(thaw(frozen))]
 
 
 def _changed(now: Any, before: Any) -> Any:

@@ -11,21 +11,19 @@ reports what a resume changes. `OrderOnly` keeps only the sample order, for a fr
 import contextlib
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
-from outrider.sdk.log import warn_once
 from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions, worker_generators
 from outrider.sdk.state.epoch_counters import EpochCounters
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import Order, drawing, own_generators
+from outrider.sdk.state.script_objects import script_frames
 from outrider.sdk.state.stream_replay import StreamReplay, is_replayed
 from outrider.sdk.state.training_state import detached
 
-#: More steps than a loop makes of the batches that it has fetched ahead.
-_STEPS_WITHOUT_FETCH: Final = 16
 _END: Final = object()
 
 
@@ -40,8 +38,16 @@ class Loop(Protocol):
         """Note that the script had only peeked at the saved pass, and begins it again."""
         ...
 
+    def pass_was_left(self) -> None:
+        """Note that the script has gone on from the saved pass without a step."""
+        ...
+
     def rewind_loaders(self) -> None:
-        """Set back other loaders, of which passes without batches have made iterators."""
+        """Set back the other loaders, after a pass without batches."""
+        ...
+
+    def undo_empty_epochs(self) -> None:
+        """Set back what the code around such passes has changed."""
         ...
 
     def pass_begins(self, *, in_place_of_rest: bool = False) -> None:
@@ -147,7 +153,6 @@ class Passes(OrderOnly):
         leaves_passes: the script has left a pass before its end.
         has_epoch: the loop takes its epochs from `Run.epochs`.
         divided: the remainder, if the resumed script has divided the number of the next step.
-        skipped: passes of earlier epochs were run without batches.
         is_over: the script had ended its training in the saved pass, whose rest is left out.
         gave_nothing: a pass had no batch left, and no step has followed.
         has_left: by its own checkpoint, the script is past the saved pass.
@@ -175,7 +180,7 @@ class Passes(OrderOnly):
         self.leaves_passes = False
         self.has_epoch = False
         self.divided: float | None = None
-        self.skipped = False
+        self._has_skipped = False
         self.is_over = False
         self.gave_nothing = False
         self.has_left = False
@@ -184,11 +189,12 @@ class Passes(OrderOnly):
         self.most_fetches = self._fetches = 0
         self.has_early_batch = False
         self.why_not_exact = ""
-        self._steps_since_fetch = 0
         self._trained_in_pass = False
         self._within_pass = False
         self._saved: LoaderPosition | None = None
         self._returned = False
+        #: The lines of the script that have asked for the saved pass.
+        self._returned_at: list[int] = []
         self._was_behind = 0
         #: The saved position, until a later pass is trained on.
         self._resumed: LoaderPosition | None = None
@@ -225,14 +231,6 @@ class Passes(OrderOnly):
         self.begun_at = self._fetches = 0
         self._trained_in_pass = self._has_trained = True
         self._is_peeking = self.gave_nothing = False
-        self._steps_since_fetch += 1
-        if self._steps_since_fetch == _STEPS_WITHOUT_FETCH and self._is_exhausted():
-            warn_once(
-                "cycle",
-                "the loop goes on although its loader has ended. If it repeats batches that it has "
-                "kept, as `itertools.cycle` does, a resumed job has only some of them, or none: "
-                "use `while True: yield from loader`",
-            )
         if not self.ahead.counts:
             return []
         self.ahead.step_ended(within_pass=self._within_pass and not self._is_exhausted())
@@ -269,8 +267,14 @@ class Passes(OrderOnly):
 
     def iterate(self, plain: Callable[[], Any]) -> Any:
         """Make the iterator of the saved pass, or of a new one."""
+        saved = self._saved
+        lines = [] if saved is None else [frame.f_lineno for frame in script_frames()]
+        has_returned = saved is not None and self._returned
+        # A look at the data is in other lines than the loop, which a shorter loader may have ended.
+        goes_on = has_returned and lines == self._returned_at and self._peeks_done > self.peeks
+        self._returned_at = lines
         if self.counters and not self.has_epoch:
-            if self._saved is not None and self._returned and self._is_exhausted():
+            if goes_on or (has_returned and self._is_exhausted()):
                 self.counters.count(self.passes)  # the saved pass had no batch left for a step
             self.counters.read()
         self._within_pass = self.has_early_batch = False
@@ -278,7 +282,9 @@ class Passes(OrderOnly):
         if was_left:
             self.ahead.dropped()
             self._fetches = 0
-        saved = self._saved
+        if goes_on:
+            self.loop.pass_was_left()
+            saved = None
         if saved is not None and (not self._returned or was_left):  # it may only have peeked
             if self._returned:
                 self.loop.pass_repeats()
@@ -307,7 +313,6 @@ class Passes(OrderOnly):
 
     def fetch(self, iterator: Any, plain: Callable[[Any], Any]) -> Any:
         """Fetch a batch."""
-        self._steps_since_fetch = 0
         if self.has_early_batch:
             self.why_not_exact = "the loop began its pass before restore(): call restore() first"
         if iterator is self._outdated() and iterator is not self.loader._iterator:
@@ -391,10 +396,12 @@ class Passes(OrderOnly):
             behind = 0 if counted is None else saved.passes - counted
         if behind > 0 and self.divided is None and behind != self._was_behind:
             self._was_behind = behind
-            self.skipped = self.gave_nothing = True
-            return iter(())
-        if self.skipped:
-            self.loop.rewind_loaders()
+            self._has_skipped = self.gave_nothing = True
+            return self._empty_pass()
+        if self._has_skipped:
+            self._has_skipped = False
+            self.loop.rewind_loaders()  # `zip` may have ended before it came to the empty pass
+            self.loop.undo_empty_epochs()
         random = self.generators.capture()
         iterator = self._rebuild(saved)
         is_later = shift > 0 or (self.divided == 0 and self._is_at_end())
@@ -420,6 +427,10 @@ class Passes(OrderOnly):
                 "the loop counts the batches that this epoch had before the restart"
             )
         return iterator
+
+    def _empty_pass(self) -> Iterator[Any]:
+        self.loop.rewind_loaders()  # only now has `zip` fetched from those that come before
+        yield from ()
 
     def _rebuild(self, saved: LoaderPosition) -> Any:
         def make() -> Any:

@@ -160,6 +160,11 @@ class RandomGenerators:
         """Return the part of `capture` with the script's own generators."""
         return {kind: freeze(item.state_dict()) for kind, item in self.adopted.items()}
 
+    def capture_unseeded(self) -> dict[str, bytes]:
+        """Return the part of `capture` that the seeds of a step do not determine."""
+        loaders = {f"loader {at}": x.frozen() for at, x in enumerate(self.loader_generators)}
+        return self.capture_adopted() | loaders
+
     def kinds(self) -> list[str]:
         """Return the kinds of generators in this process."""
         found = ["python", "torch"]
@@ -211,7 +216,7 @@ class RandomGenerators:
 
     def capture(self) -> RandomState:
         """Return the state of every generator as bytes. No device is waited for."""
-        state = host_states() | self.capture_adopted()
+        state = host_states() | self.capture_unseeded()
         if self._device.is_in_use():
             state["cuda"] = tensor_bytes(self._device.get_state())
         if (tracker := megatron_tracker()) is not None:
@@ -219,8 +224,6 @@ class RandomGenerators:
             state["megatron"] = freeze(
                 {name: x.get_state() if hasattr(x, "get_state") else x for name, x in named.items()}
             )
-        for index, generator in enumerate(self.loader_generators):
-            state[f"loader {index}"] = generator.frozen()
         return state
 
     def apply(self, state: RandomState) -> None:
@@ -265,7 +268,7 @@ class RandomGenerators:
             kind: state for kind, state in replica.items() if kind in alike or "loader" in kind
         }
         self.apply(shared)
-        return self.capture() if "torch" in replica else self.capture_adopted()
+        return self.capture() if "torch" in replica else self.capture_unseeded()
 
     def load(self, states: Mapping[str, Any]) -> None:
         """Set the generators from a snapshot of format 1, which has them as their libraries do."""

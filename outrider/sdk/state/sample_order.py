@@ -27,9 +27,10 @@ def own_generators(loader: Any) -> list[Any]:
     return [generator for generator in generators.values() if hasattr(generator, "get_state")]
 
 
-def has_random_sampler(loader: Any) -> bool:
-    """Return whether a loader has one of the samplers that draw their order."""
-    return any("Random" in type(holder).__name__ for holder in _with_samplers(loader)[1:])
+def loses_order(loader: Any) -> bool:
+    """Return whether a loader's sampler draws an order that is not part of its position."""
+    samplers = _with_samplers(loader)[1:]
+    return any("Random" in type(x).__name__ and "torchdata" not in x.__module__ for x in samplers)
 
 
 def _with_samplers(loader: Any) -> list[Any]:

@@ -71,23 +71,23 @@ class StateStamp:
     Attributes:
         layout: equal in two stamps if all tensors and their dicts are the same.
         before_optimizer: what had been written when the next step or its optimizer began.
+        awaits_extra: no copy is valid before `renew_extra`, because an average may be updated.
     """
 
     def __init__(self, groups: Sequence[TensorGroup], *, samples: bool = True) -> None:
         self.layout = [(_addresses(group.tensors), group.tables) for group in groups]
-        self._roles = [group.role for group in groups]
         self._versions = [_versions(group) for group in groups]
         self._samples = [sample for group in groups if samples for sample in _samples(group)]
         self.before_optimizer = ""
+        self.awaits_extra = False
 
-    def renew_extra(self, groups: Sequence[TensorGroup] | None) -> None:
-        """Take the tensors in `extra` as they are now; None: until then they may be written."""
-        for index, role in enumerate(self._roles):
-            if role == "extra" and groups is None:
-                self._versions[index] = []
-            elif role == "extra" and groups is not None:
-                self.layout[index] = (_addresses(groups[index].tensors), ())
-                self._versions[index] = _versions(groups[index])
+    def renew_extra(self, groups: Sequence[TensorGroup]) -> None:
+        """Take the tensors in `extra` as they are now."""
+        for index, group in enumerate(groups):
+            if group.role == "extra":
+                self.layout[index] = (_addresses(group.tensors), ())
+                self._versions[index] = _versions(group)
+        self.awaits_extra = False
 
     def why_replaced(self, groups: Sequence[TensorGroup], ignored: Iterable[Role] = ()) -> str:
         """Compare the addresses with those of the live tensors."""

@@ -5,13 +5,13 @@ The random generators belong to it too (`outrider.sdk.state.randomness`).
 
 import math
 import operator
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import chain, compress
 from typing import Any, Final
 
 from outrider.sdk.log import info
-from outrider.sdk.state import live_types, module_names, sharding, state_check
+from outrider.sdk.state import live_types, loader_hooks, module_names, sharding, state_check
 from outrider.sdk.state.counted_loader import counted
 from outrider.sdk.state.fabric_loaders import unwrapped_loader
 from outrider.sdk.state.loader_positions import length_of
@@ -151,6 +151,8 @@ class TrainingState:
         renamed: `module_names.renamed` of each sharded model that has any.
         most_parts: into which a tensor is divided among the ranks; infinite: one for each.
         is_wrapped_in_ddp: a framework has attached the models without their DDP wrappers.
+        ends_with_optimizer: a step does, so the script can update an average only after it.
+        before_other_fetch: called before the first fetch from a restored loader in `extra`.
         not_in_snapshot: names in the script's `extra` for which the loaded state had nothing.
     """
 
@@ -213,7 +215,8 @@ class TrainingState:
         self._shares_tensors: dict[str, bool] = {}
         self.fragments: dict[str, list[Fragment]] = {}
         self.most_parts: float = 1
-        self.is_wrapped_in_ddp = False
+        self.is_wrapped_in_ddp = self.ends_with_optimizer = False
+        self.before_other_fetch: Callable[[], None] = lambda: None
         self.not_in_snapshot: list[str] = []
         self.outdated = False
 
@@ -431,10 +434,7 @@ class TrainingState:
             key = ("extra", name)
             if not (key in small or key in self._tensors or name in self._shares_tensors):
                 self._shares_tensors[name] = _returns_live_tensors(stateful)
-        stamp = StateStamp(self.tensor_groups(), samples=samples)
-        if self.has_masters:  # an engine's step ends with its optimizer: an average can only follow
-            stamp.renew_extra(None)
-        return stamp
+        return StateStamp(self.tensor_groups(), samples=samples)
 
     def _fragments_of(self, optimizer: AttachedOptimizer) -> list[Fragment]:
         try:
@@ -472,6 +472,12 @@ class TrainingState:
         """Whether `extra` has modules or large tensors of the script."""
         modules = sum(kind == "extra" for kind, _ in self._tensors)
         return modules > len(self.transient) or any(self._shares_tensors.values())
+
+    @property
+    def may_await_average(self) -> bool:
+        """Whether the script can update a large object in `extra` only after a step's end."""
+        is_early = self.ends_with_optimizer or self.has_masters
+        return is_early and (bool(self._shares_tensors) or self.has_averages)
 
     def buffer_versions(self) -> dict[str, int]:
         """Return a number for each of `buffer_names` that changes whenever its values do."""
@@ -781,6 +787,9 @@ class TrainingState:
         if (kind, name) in self._in_place:
             sharding.drop_gathered(stateful)
             sharding.load_tensors(self._tensors[kind, name], saved)
+            return
+        if loader_hooks.can_observe(stateful):
+            loader_hooks.load_in_place(stateful, saved, self.before_other_fetch)
             return
         if type(stateful).__name__ == "OptimizerParamScheduler":
             stateful.num_steps = 0  # Megatron's adds the saved steps to those it has

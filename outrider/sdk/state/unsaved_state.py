@@ -10,9 +10,10 @@ average before its first change. Values on a device are compared once they have 
 
 import collections
 import contextlib
-import time
+import gc
+import itertools
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -21,8 +22,9 @@ from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import loader_hooks, run_identity
 from outrider.sdk.state.frozen import freeze
 from outrider.sdk.state.generator_state import GeneratorState
-from outrider.sdk.state.loader_time import iterators_since
+from outrider.sdk.state.loader_time import pop_sources
 from outrider.sdk.state.randomness import RandomGenerators
+from outrider.sdk.state.sample_order import loses_order
 from outrider.sdk.state.script_objects import (
     Kind,
     ScriptObject,
@@ -43,8 +45,21 @@ _LAST_REFUSED_STEP: Final = 4
 _GAPS: Final = 2
 _BETWEEN_STEPS: Final = (
     "parameters, optimizer state or tensors in `extra` change between steps, and a resume would "
-    "lose that change: move it into `run.step()`, or with Accelerate before the scheduler's step"
+    "lose that change: move it into `run.step()`. With an integration, move it before the "
+    "scheduler's step, or into the optimizer's `register_step_post_hook`"
 )
+#: Its name among the objects that have changed.
+_SECOND: Final = "(second loader)"
+_SECOND_LOADER: Final = (
+    "the loop takes batches from a second loader, which starts over after a restart: put it in "
+    "`extra`, as a StatefulDataLoader with `shuffle=True` in place of a random sampler, or take "
+    "both from `data`, as with StackDataset. For an evaluation, fetch under `torch.no_grad()`"
+)
+_CYCLE: Final = (
+    "`itertools.cycle` repeats batches that it has kept, which a restart would lose: write "
+    "`while True: yield from loader`"
+)
+_WRAPPERS_MAX: Final = 8
 #: Tensors of an object that are compared, evenly spaced.
 _TENSORS_MAX: Final = 16
 
@@ -77,6 +92,7 @@ class UnsavedState:
 
     Attributes:
         covered: objects whose state an integration saves in its own way.
+        loader: has the iterator of `data`; None: no second loader is looked for.
         refusal: why the job must not go on; empty: nothing is known.
     """
 
@@ -88,7 +104,12 @@ class UnsavedState:
         self._generators = generators
         self.covered: list[object] = []
         self.refusal = ""
-        self._steps_done = self._first_step_ns = 0
+        is_known = hasattr(state.data, "dataset") and not state.skips_batches
+        self.loader: Any = state.data if is_known else None
+        #: The iterators that are not saved, and from which the last step has fetched.
+        self._sources: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._steps_done = 0
+        self._was_training = self._had_second_loader = False
         self._watched: list[_Watched] = []
         #: Some of their tensors and counts of writes, until one is written.
         self._counts: list[tuple[weakref.ref[Any], int]] = []
@@ -119,6 +140,35 @@ class UnsavedState:
         self._generators.add_named((x.name, x.value) for x in found if x.kind == "generator")
         return [x.value for x in found if x.kind == "iterator"]
 
+    def check_loaders(self) -> None:
+        """Check, before a step counts, that a resume would find the sources of its batches."""
+        if self.loader is None:
+            return
+        sources = pop_sources()
+        if not self._steps_done and _is_cycled([*sources, getattr(self.loader, "_iterator", None)]):
+            self._report("", _CYCLE)
+        sources = {x: taken for x, taken in sources.items() if not self._is_saved(x)}
+        continues = any(taken and x in self._sources for x, taken in sources.items())
+        if self._had_second_loader and not self._steps_done and sources:
+            self._report("", _SECOND_LOADER)
+        elif continues and self._was_training:
+            self._report(_SECOND if self._steps_done > _LAST_REFUSED_STEP else "", _SECOND_LOADER)
+        self._sources = weakref.WeakSet(sources)
+
+    def _is_saved(self, iterator: Any) -> bool:
+        if not loader_hooks.can_observe(self.loader):
+            if iterator._dataset is self.loader.dataset:
+                return True
+        elif iterator is getattr(own := self.loader._iterator, "_inner", own):
+            return True
+        for item in self._state.others["extra"].values():
+            if getattr(item, "_iterator", None) is iterator:
+                return not loses_order(getattr(item, "base_dataloader", item))
+            # Another object answers for the loaders and iterators that it holds.
+            if any(x is iterator or x is iterator._index_sampler for x in _members(item)):
+                return True
+        return False
+
     def step_ended(self) -> None:
         """Note that a step has ended that can be saved."""
         with contextlib.suppress(Exception):  # a script may train any kind of tensor
@@ -132,16 +182,16 @@ class UnsavedState:
     def check(self, steps_done: int, *, is_training: bool, searches: bool) -> None:
         """Compare what is due as a step begins; `searches`: also unattached objects."""
         self._steps_done = steps_done
+        self._was_training = is_training
         self._saved = None
         try:
             self._check_gap(is_training=is_training)
             if searches and not steps_done:
-                self._first_step_ns = time.monotonic_ns()
                 self._check_start()
             elif searches and steps_done == 1:
                 # A stream makes its generator again when it is replayed, and so may such a loop.
-                found = list(filter(self._starts_over, self._search(in_data_sets=False)))
-                found += self._hidden_iterators(found)
+                left_out = ("iterator", "generator") if self._state.skips_batches else ("iterator",)
+                found = [x for x in self._search(in_data_sets=False) if x.kind not in left_out]
                 self._watched = [*map(self._watch, found), *self._watch_buffers()]
             elif self._is_written() or steps_done.bit_count() == 1 or not steps_done % _INTERVAL:
                 self._watched = list(filter(_is_unchanged, self._watched))
@@ -153,34 +203,6 @@ class UnsavedState:
         count = len(self._counts)
         self._counts = [(x, n) for x, n in self._counts if getattr(x(), "_version", n) == n]
         return len(self._counts) < count
-
-    def _starts_over(self, found: ScriptObject) -> bool:
-        """Return whether neither the SDK nor the script would bring an object to its place."""
-        if found.kind != "iterator":
-            return found.kind != "generator" or not self._state.skips_batches
-        first = getattr(self._state.data, "dataset", None)
-        if first is None or first is found.value._dataset:
-            return False
-        extra = self._state.others["extra"].values()
-        is_attached = any(getattr(x, "_iterator", None) is found.value for x in extra)
-        sampler = _sampler_type(found.value)
-        return not is_attached or ("Random" in sampler and not sampler.startswith("torchdata."))
-
-    def _hidden_iterators(self, known: list[ScriptObject]) -> list[ScriptObject]:
-        """Return those of shuffled second loaders that no variable holds, as in `zip(a, b)`."""
-        data = self._state.data
-        if self._state.skips_batches or not loader_hooks.can_observe(data):
-            return []
-        # An object in `extra` answers for the loaders and iterators that it holds.
-        held = (x for item in self._state.others["extra"].values() for x in _members(item))
-        others = {*map(id, held), id(data._iterator), *(id(found.value) for found in known)}
-        return [
-            ScriptObject("", "iterator", iterator)
-            for iterator in iterators_since(self._first_step_ns)
-            if "Random" in _sampler_type(iterator)
-            and _sampler_of(iterator) is not data.sampler
-            and others.isdisjoint((id(iterator), id(iterator._index_sampler)))
-        ]
 
     def _check_gap(self, *, is_training: bool) -> None:
         before, self._at_step_end = self._at_step_end, None
@@ -201,12 +223,13 @@ class UnsavedState:
         for average in found:
             if type(average.value).__name__ == "AveragedModel":  # torch's SWA and EMA
                 self.refusal = self._advice(average)
+        self._had_second_loader = _SECOND in self._changed
         self._changed.clear()
 
     def _report(self, name: str, advice: str) -> None:
         if self._steps_done <= _LAST_REFUSED_STEP:
             self.refusal = advice if name else self.refusal or run_identity.unless_continued(advice)
-        elif name:  # else it has rested for some steps, as the loader of an evaluation does
+        else:
             self._changed[name] = advice
             warn_once(advice, f"{advice}. Until then, a restart is refused")
 
@@ -214,7 +237,7 @@ class UnsavedState:
         """Return samples, which show writes through `.data`, and the counts of all other writes."""
         reading: _Reading = {}
         for index, (role, tensors, *_) in enumerate(self._state.tensor_groups()):
-            if role != "buffers":
+            if role != "buffers" and not (role == "extra" and self._state.ends_with_optimizer):
                 reading |= {(index, at): x for at, x in _sample(tensors).items()}
                 reading[index] = [x._version for x in tensors if not x.is_inference()]
         return reading
@@ -234,9 +257,7 @@ class UnsavedState:
         ]
         advice = self._advice(found)
         report = partial(self._report, found.name, advice)
-        if found.kind == "iterator" and "Random" not in _sampler_type(found.value):
-            report = partial(warn_once, advice, advice)  # it may only be for validation
-        elif found.kind == "object":  # an average, or perhaps only a list of losses
+        if found.kind == "object":  # an average, or perhaps only a list of losses
             shapes = {getattr(value, "shape", None) for value in self._own_values(found)}
             trained = (x for item in self._state.optimizers.values() for x in item.trained())
             if not all(x.shape in shapes for x in trained if x.requires_grad):
@@ -265,12 +286,6 @@ class UnsavedState:
 
     def _advice(self, found: ScriptObject) -> str:
         name = found.name
-        if found.kind == "iterator":
-            return (
-                f"the second loader of {f'`{name}`' if name else 'the loop'} starts over after a "
-                "restart: put it in `extra`, as a StatefulDataLoader with `shuffle=True` in place "
-                "of a random sampler, and take the epochs from `run.epochs`"
-            )
         key = name.rpartition(".")[2].partition("[")[0]
         what: dict[Kind, str] = {
             "module": "the module",
@@ -334,8 +349,6 @@ def _reader(
 
     def read() -> _Reading | None:
         value = reference()
-        if kind == "iterator":
-            return None if value is None else {"batches": value._num_yielded}
         return None if value is None else _sample(own_values(ScriptObject(name, kind, value)))
 
     return read
@@ -371,18 +384,19 @@ def _generator_reader(generator: Any) -> Callable[[], _Reading | None]:
     return read
 
 
+def _is_cycled(iterators: Iterable[Any]) -> bool:
+    """Return whether an `itertools.cycle` reads from one of them, also through other iterators."""
+    found = {id(x): x for x in gc.get_objects() if type(x) is itertools.cycle}
+    for _ in range(_WRAPPERS_MAX):
+        found |= {
+            id(x): x for x in gc.get_referents(*found.values()) if hasattr(type(x), "__next__")
+        }
+    return not found.keys().isdisjoint(map(id, iterators))
+
+
 def _members(value: object) -> list[object]:
     inner = list(attributes_of(value).values())
     return inner + [x for member in inner for x in attributes_of(member).values()]
-
-
-def _sampler_of(iterator: Any) -> Any:
-    return getattr(iterator._index_sampler, "sampler", iterator._index_sampler)
-
-
-def _sampler_type(iterator: Any) -> str:
-    kind = type(_sampler_of(iterator))
-    return f"{kind.__module__}.{kind.__name__}"
 
 
 def _position(rng_state: tuple[Any, ...]) -> int:
