@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 import torch
 from sdk_fakes import until
-from support.forked_attempts import attempt, kill_after_copy, start
+from support.forked_attempts import HANG_SECONDS, attempt, kill_after_copy, start
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader, sampler
 
@@ -194,7 +194,7 @@ def test_a_copy_waits_for_the_average_that_follows_the_step_of_an_engine(tmp_pat
 
     def between(s):
         with pytest.raises(SnapshotError, match="kept changing"):
-            s.run.copier.copy("stall", seconds=0)
+            s.run.copier.copy("stall", seconds=0, queue_seconds=HANG_SECONDS)
         with torch.no_grad():
             s.average.weight.lerp_(s.model.weight, 0.5)
 
