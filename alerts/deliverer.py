@@ -62,7 +62,7 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, read_config, site_policy
 from outrider.config.witness import WitnessSection
 from outrider.incidents import ResultDetail
-from outrider.incidents.alerts import ALERT_CHANGED
+from outrider.incidents.alerts import ALERT_CHANGED, FOR_OWNER
 from outrider.metrics import METRICS
 from outrider.model.fleet import leaf_of
 from outrider.model.job_keys import job_key
@@ -668,6 +668,8 @@ class Deliverer:
     def _targets(self, row: OutboxRow) -> list[str]:
         if row.target:
             return [row.target]
+        if row.action == FOR_OWNER:
+            return []
         return [
             name
             for name, route in self.routes.items()

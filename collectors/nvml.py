@@ -56,6 +56,8 @@ _ECC = {
 _LINK_TOTALS = {38: "crc", 45: "crc", 52: "replay", 59: "recovery"}
 _RECOVERY_ACTION = 230
 _MEMORY_TEMPERATURE = 82
+#: KiB of data that were sent, and the scope that stands for all NVLinks together.
+_LINKS_SENT, _ALL_LINKS = 138, 0xFFFFFFFF
 #: From Blackwell on, a link has these fields in place of the counters: received packets with errors
 #: and symbol errors, recoveries after which it was declared down, and all recoveries.
 _LINK_FIELDS = {208: "crc", 221: "crc", 214: "down", 215: "recovery"}
@@ -132,6 +134,7 @@ class GpuReading:
     retired: dict[str, int] = field(default_factory=dict)
     links_down: list[int] = field(default_factory=list)
     links: int = 0
+    links_sent_bytes: int | None = None
     #: Errors of all NVLinks together, by kind.
     totals: dict[str, int] = field(default_factory=dict)
     pcie: dict[str, int] = field(default_factory=dict)
@@ -338,6 +341,8 @@ class NvmlReader:
             else:
                 name = _LINK_TOTALS[field_id]
                 reading.totals[name] = reading.totals.get(name, 0) + number
+        for _, _, number in self._fields(handle, [(_LINKS_SENT, _ALL_LINKS)]):
+            reading.links_sent_bytes = number << 10
         if reading.totals or not reading.links:
             return
         wanted = [(field_id, link) for link in range(reading.links) for field_id in _LINK_FIELDS]
@@ -635,6 +640,7 @@ def gpu_samples(gpu: InstalledGpu, reading: GpuReading) -> list[MetricSample]:
         "sm_clock_hertz": reading.sm_mhz * 1e6 if reading.sm_mhz is not None else None,
         "sm_clock_max_hertz": reading.sm_mhz_max * 1e6 if reading.sm_mhz_max is not None else None,
         "nvlinks_down": len(reading.links_down) if reading.links else None,
+        "nvlink_sent_bytes_total": reading.links_sent_bytes,
         "pcie_replays_total": reading.pcie.get("replay"),
         "pcie_width": reading.pcie.get("width"),
         "pcie_width_max": reading.pcie.get("width_max"),

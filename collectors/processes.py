@@ -48,12 +48,15 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
+from outrider.base.errors import InputError
 from outrider.base.hostlist import expand
 from outrider.base.rank_environment import (
+    HANG_TIMEOUT,
     OWNER_VARIABLES,
     RANK_VARIABLES,
     RUN_DIR,
     WORLD_MAX,
+    hang_timeout,
     launch_of,
     owner_of,
     world_of,
@@ -64,6 +67,7 @@ from outrider.model.job_keys import Tenant, is_unguessable, job_key, own_id
 from outrider.signals import Signal
 
 _OUTRIDER_RUN = re.compile(r"(?:^|[/\0])outrider(?:\.cli\.shell)?\0run\0")
+_RAY_START = re.compile(r"(?:^|[/\0])ray\0start\0")
 #: Variables that identify a rank and its job.
 _VARIABLES = frozenset(
     {
@@ -75,6 +79,8 @@ _VARIABLES = frozenset(
         "OUTRIDER_SNAPSHOTS",
         "OUTRIDER_ATTEMPT",
         "OUTRIDER_SLOT",
+        HANG_TIMEOUT,
+        "JAX_NUM_PROCESSES",
         "RANK",
         "LOCAL_RANK",
         "WORLD_SIZE",
@@ -88,6 +94,7 @@ _VARIABLES = frozenset(
         "PET_NNODES",
         "PET_NPROC_PER_NODE",
         "SLURM_JOB_ID",
+        "SLURMD_NODENAME",
         "SLURM_PROCID",
         "SLURM_LOCALID",
         "SLURM_NTASKS",
@@ -242,6 +249,26 @@ def slurm_nodes(environment: Mapping[str, str]) -> list[tuple[str, int]]:
     return list(zip(nodes, tasks, strict=True))
 
 
+def _as_one_step(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that make a node of Ray a rank: each may have its own Slurm step."""
+    nodes = expand_nodes(environment.get("SLURM_JOB_NODELIST", ""))
+    if (node := environment.get("SLURMD_NODENAME")) not in nodes:
+        return {}
+    return {
+        "SLURM_PROCID": str(nodes.index(node)),
+        "SLURM_NTASKS": str(len(nodes)),
+        "SLURM_TASKS_PER_NODE": f"1(x{len(nodes)})",
+        "SLURM_STEP_NUM_TASKS": str(len(nodes)),
+    }
+
+
+def _hang_seconds(environment: Mapping[str, str]) -> int | None:
+    try:
+        return hang_timeout(environment)
+    except InputError:
+        return 0  # a limit that cannot be read ends nothing
+
+
 def _rank_placement(
     node: str, environment: Mapping[str, str], members: list[tuple[int, int]]
 ) -> dict[str, object]:
@@ -287,6 +314,7 @@ class Processes(Collector):
         #: Ranks as they were before their user changed, as when an entry point gives up root.
         self._former: list[RankProcess] = []
         self._tree = ProcessTree(())
+        self._ray_workers: dict[int, tuple[int, ...]] = {}
         self._update = RankUpdate()
         #: Pid -> (current state, since when), and the state that was reported last.
         self._states: dict[int, tuple[str, float]] = {}
@@ -362,7 +390,12 @@ class Processes(Collector):
             key = (rank.pid, rank.start_ticks)
             secrets = self._secrets[key] = known[key] if key in known else self._read_secrets(rank)
             job = job_key(rank.job, own_id(rank.launch, rank.job_user.key))
-            yield FoundRank(job, rank.rank, 0 if root in self._sdk_pids else rank.pid, secrets)
+            program = 0 if root in self._sdk_pids else rank.pid
+            process = self._known.get(rank.pid)
+            environment = process.environment if process else {}
+            world, limit = world_of(environment) or 0, _hang_seconds(environment)
+            workers = self._ray_workers.get(root)
+            yield FoundRank(job, rank.rank, program, secrets, rank.user, world, limit, workers)
 
     def _read_secrets(self, rank: RankProcess) -> tuple[str, ...]:
         self.track_call("environment of a process", process=rank.pid)
@@ -461,6 +494,7 @@ class Processes(Collector):
         for root, rank in selected.items():
             launcher = tree.launcher_of(root)
             self._watch(replace(rank, launcher_user=launcher.user if launcher else None))
+        self._ray_workers = tree.ray_workers(self._ranks)
         self._note_sdk_ranks()
         return any(before.get(root) != rank for root, rank in self._ranks.items())
 
@@ -517,7 +551,10 @@ class Processes(Collector):
             environment["OUTRIDER_LAUNCH"] = job
         if before and not environment:
             environment = before.environment  # it is ending, or has overwritten its title
-        is_launcher = bool(_OUTRIDER_RUN.search(read_text(f"{self._proc}/{pid}/cmdline") or ""))
+        arguments = read_text(f"{self._proc}/{pid}/cmdline") or ""
+        if _RAY_START.search(arguments):
+            environment = environment | _as_one_step(environment)
+        is_launcher = bool(_OUTRIDER_RUN.search(arguments))
         user = self._user_of(pid) if environment or is_launcher else None
         tenant = "" if user is None else pod_tenant(pid, user, self._proc)
         return ProcessInfo(

@@ -3,8 +3,10 @@
 Asked when a job is suspected to hang, never periodically: each request costs the job a small
 collective over RAS's own ring. Only the node of rank 0 asks (if that node is lost, the cause of the
 hang is known), and a rank counts as behind only if two answers agree. The address is that of
-`NCCL_RAS_ADDR` in the rank's environment, if it is on loopback, else `ras_address`. Faults:
-`job.hang`, `job.desync`. Privileges: to read the rank's environment. Source: NCCL's documentation
+`NCCL_RAS_ADDR` in the rank's environment, if it is on loopback, else `ras_address`. A job
+without the SDK is asked once each time, also at NCCL's default address, and moves if its counts
+have changed since the last time. Faults: `job.hang`, `job.desync`, `job.gpus_idle`.
+ Privileges: to read the rank's environment. Source: NCCL's documentation
 of RAS and its protocol version 2 (text; JSON from 2.28.7); `outrider/parsers/tools/ras.py`.
 """
 
@@ -29,9 +31,11 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.base.rank_environment import RAS_ADDRESS
+from outrider.model.job_keys import id_of, name_of
 from outrider.parsers.tools.ras import RasPoll, RasRank, parse_ras
 from outrider.signals import Signal, SignalData
 
+DEFAULT_ADDRESS = "localhost:28028"
 #: RAS gives up on silent processes after 10 s, and answers then.
 ANSWER_SECONDS = 15.0
 #: One reading waits this long for the answer; the next one continues.
@@ -122,14 +126,33 @@ class Ras(Collector):
     def __init__(self, context: CollectorContext, track_call: CallTracker) -> None:
         super().__init__(context, track_call)
         self._ranks: list[LocalRank] = []
+        #: The processes of ranks without the SDK -> whether each is its rank's own.
+        self._found: dict[LocalRank, bool] = {}
+        #: Rank 0 of such a job -> the counts in its last answer.
+        self._counts: dict[LocalRank, object] = {}
         #: By the job's rank 0; the first one is under way.
         self._inquiries: dict[LocalRank, _Inquiry] = {}
 
     def on_update(self, update: RankUpdate) -> None:
-        self._ranks = update.ranks
-        for rank in self._inquiries.keys() - update.ranks:
+        self._found = {
+            LocalRank(
+                job=name_of(rank.job),
+                launch=id_of(rank.job),
+                rank=rank.rank,
+                slot=rank.rank,
+                attempt=0,
+                pid=pid,
+                uid=rank.uid,
+                world=rank.world,
+            ): pid == rank.program
+            for rank in update.found
+            for pid in rank.processes
+        }
+        self._ranks = [*update.ranks, *self._found]
+        self._counts = {rank: last for rank, last in self._counts.items() if rank in self._found}
+        for rank in self._inquiries.keys() - self._ranks:
             self._end(rank)
-        for rank in update.ranks:
+        for rank in (*update.ranks, *filter(self._found.get, self._found)):
             if rank.job == update.suspected_job and rank.rank == 0:
                 self._inquiries.setdefault(rank, _Inquiry(rank))
 
@@ -150,6 +173,8 @@ class Ras(Collector):
             return self._continue(inquiry, now)
         except CollectorError:
             self._end(inquiry.rank)
+            if inquiry.rank in self._found:  # it need not use NCCL, or have the port to itself
+                return Readings()
             raise
 
     def _continue(self, inquiry: _Inquiry, now: float) -> Outcome:
@@ -170,6 +195,9 @@ class Ras(Collector):
         poll = polls[-1]
         if poll.pids and poll.pids.isdisjoint(self._own_pids(rank)):
             raise CollectorError(f"NCCL RAS answers for another job than {rank.job}")
+        if rank in self._found:
+            self._end(rank)
+            return Readings(signals=self._motion_signals(poll, rank, now))
         if inquiry.first is None:
             inquiry.first = poll
             inquiry.request_at = now + BETWEEN_SECONDS
@@ -177,10 +205,20 @@ class Ras(Collector):
         self._end(rank)
         return Readings(signals=self._lagging_rank_signals(inquiry.first, poll, inquiry, now))
 
+    def _motion_signals(self, poll: RasPoll, rank: LocalRank, now: float) -> list[Signal]:
+        """Report whether a job without the SDK has launched operations since its last answer."""
+        counts = (poll.launched, _counts(poll))
+        before, self._counts[rank] = self._counts.get(rank), counts
+        if before is None or (before == counts and not (poll.launched or poll.lagging)):
+            return []
+        motion = "still" if before == counts else "moving"
+        return [self.signal(now, "activity", motion, job=rank.job, data={"launch": rank.launch})]
+
     def _own_address(self, rank: LocalRank) -> str:
         """Return the address that the rank names, if its user listens there; else nothing."""
         proc = self.context.section.proc_root
         address = rank_variables(proc, rank, (RAS_ADDRESS,)).get(RAS_ADDRESS, "")
+        address = address or (DEFAULT_ADDRESS if rank in self._found else "")
         host, _, port = address.rpartition(":")
         if host not in ("127.0.0.1", "localhost") or not (port.isdecimal() and len(port) < 6):
             return ""

@@ -286,6 +286,7 @@ _GPUS: Final = (
             "outrider_gpu_sm_clock_hertz": "Clock of the multiprocessors.",
             "outrider_gpu_sm_clock_max_hertz": "Highest clock of the multiprocessors.",
             "outrider_gpu_nvlinks_down": "NVLinks that are not active.",
+            "outrider_gpu_nvlink_sent_bytes_total": "Data sent over all NVLinks.",
             "outrider_gpu_pcie_replays_total": "PCIe replays.",
             "outrider_gpu_pcie_width": "PCIe lanes in use.",
             "outrider_gpu_pcie_width_max": "PCIe lanes possible.",

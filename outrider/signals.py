@@ -55,6 +55,8 @@ KINDS: Final[dict[str, Layer]] = {
     "figures": "application",
     "phase": "application",
     "stacks": "application",
+    # What an agent sees of a job that reports no steps; the value is a `Motion`.
+    "activity": "application",
     "rank_gpus": "application",
     # What a rank has printed or raised that may say why it ends.
     "rank_error": "application",
@@ -822,7 +824,8 @@ class StackLocation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Ranks whose training threads have the same stack.
 
     Attributes:
-        activity: a `stack_activity.Activity`, `backward`, or `silent` if they gave no stack.
+        activity: a `stack_activity.Activity`, `backward`, `requests` if they wait for those, or
+            `silent` if they gave no stack.
         frames: the innermost one, and those of the user's own code that led to it.
     """
 
@@ -906,6 +909,27 @@ class StacksPayload(Payload):
     devices: tuple[DevicesAt, ...] = ()
     uses: dict[str, tuple[int, ...]] = {}
     uses_s: Number = 0.0
+
+
+Motion = Literal["moving", "still", "unknown"]
+
+
+class ActivityPayload(StacksPayload):
+    """What one node shows of a job that reports no steps.
+
+    A rank's further workers, as on a node of Ray, have its number plus multiples of `WORLD_MAX`.
+
+    Attributes:
+        sources: what each says now; `worked`: those that have moved for long.
+        still_s: time since one has moved.
+        is_answer: the stacks were asked for; `children`: those of the ranks' child processes.
+    """
+
+    sources: Annotated[dict[_CallName, Motion], msgspec.Meta(max_length=16)] = {}
+    worked: Annotated[tuple[_CallName, ...], msgspec.Meta(max_length=16)] = ()
+    still_s: Annotated[float, msgspec.Meta(ge=0, le=LARGEST)] = 0.0
+    is_answer: bool = False
+    children: tuple[StackLocation, ...] = ()
 
 
 class RankGpusPayload(Payload):
@@ -1088,6 +1112,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "figures": RankMetricsPayload,
     "phase": PhasePayload,
     "stacks": StacksPayload,
+    "activity": ActivityPayload,
     "rank_gpus": RankGpusPayload,
     "rank_error": RankErrorPayload,
     "process_exit": ProcessExitPayload,

@@ -277,6 +277,7 @@ class SchedulerEvent:
     Attributes:
         reason: in CamelCase.
         jobs: their keys; `owner_text`: one sentence for their owners, if something was done.
+        private_text: replaces that where other users cannot read it.
     """
 
     id: str
@@ -286,6 +287,7 @@ class SchedulerEvent:
     nodes: Collection[str]
     jobs: Collection[str]
     owner_text: str = ""
+    private_text: str = ""
 
 
 @runtime_checkable

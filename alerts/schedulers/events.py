@@ -15,7 +15,8 @@ from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import Ledger, LedgerError, OutboxRow
 from outrider.base.errors import InputError
-from outrider.catalogue.faults import MACHINE_CULPRITS
+from outrider.catalogue.faults import MACHINE_CULPRITS, UNREPORTED_STALL
+from outrider.incidents.alerts import FOR_OWNER
 from outrider.model.job_keys import job_key
 
 #: Events that wait; more are dropped.
@@ -29,10 +30,12 @@ _REASONS: Final = {
     "release": "Release",
     "repair": "Repair",
     "restart": "Restart",
+    FOR_OWNER: "JobStalled",
 }
 
 _CLOSED: Final = "the node takes no new jobs"
 _DONE: Final = {"drain": _CLOSED, "quarantine": _CLOSED, "restart": "restarted"}
+_STALLED: Final = "this job does not move; its log and `outrider why` show where it waits"
 
 log = structlog.get_logger()
 
@@ -69,11 +72,26 @@ class EventQueue:
         data = read_message(row.body).data
         nodes = [data.node or data.subject.node]
         jobs = [job_key(data.job, data.launch)] if data.job else [*data.job_keys]
+        paused_seconds = None
         if row.action != "restart" and (stored := await self._ledger.incident(row.incident)):
             incident = stored.view()
+            paused_seconds = incident.details.paused_s
             nodes += incident.out_of_service if outcome is None else ()
             jobs += incident.details.job_keys or ()
             jobs += incident.details.bystanders or ()
+        if row.action == FOR_OWNER:
+            is_over = row.type == "incident.resolved"
+            moved = f"this job has moved again after {paused_seconds or 0:.0f} s"
+            return SchedulerEvent(
+                id=row.id,
+                reason="JobMoving" if is_over else _REASONS[FOR_OWNER],
+                text="",
+                is_warning=not is_over,
+                nodes=(),
+                jobs=set(jobs),
+                owner_text=moved if is_over else _STALLED,
+                private_text="" if is_over else self._redactor.text(data.explanation or ""),
+            )
         has_failed = outcome is not None and outcome.outcome != "accepted"
         is_done = outcome is not None and outcome.reason_code == "done"
         text = outcome.reason if outcome else data.explanation
@@ -93,7 +111,10 @@ def _owner_text(action: str, data: Data) -> str:
     """Return what has hit a job, and what was done. It names nothing of other users."""
     done = _DONE.get(action, "")
     if data.culprit not in MACHINE_CULPRITS:
-        return f"{done} after {data.fault}" if action == "restart" else ""
+        cause = (
+            "a stall that has reached its limit" if data.fault == UNREPORTED_STALL else data.fault
+        )
+        return f"{done} after {cause}" if action == "restart" else ""
     subject = data.subject
     part = subject.nic or (f"GPU {subject.gpu}" if subject.gpu is not None else "")
     place = " of ".join(filter(None, (part, subject.node))) or "a node"

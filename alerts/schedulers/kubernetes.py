@@ -183,7 +183,7 @@ class KubernetesScheduler(KubeNodes):
             with suppress(SchedulerError):
                 await self._workloads.refresh()
             told |= {job.uid: job for job in self._workloads.with_gpus_on(event.nodes)}
-        for_owners = replace(event, text=event.owner_text or event.text)
+        for_owners = replace(event, text=event.private_text or event.owner_text or event.text)
         for job in told.values():
             if job.namespace in self._target.namespaces:
                 await write_event(self._api, job, for_owners)

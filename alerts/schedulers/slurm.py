@@ -259,19 +259,20 @@ class SlurmScheduler:
         return self._work[1].get(node, {})
 
     async def record(self, event: SchedulerEvent) -> None:
-        """Tell owners in their job's record and log."""
+        """Tell owners in their job's record, which all users can read, and in its log."""
         text = f"{_OWNER_PREFIX}{event.owner_text}"
         numbers = (self._number(name_of(key), id_of(key)) for key in event.jobs)
         for number in filter(None, numbers) if event.owner_text else ():
             with contextlib.suppress(SchedulerError):
                 job = await self._api.job(number)
-                if job.admin_comment == text:
+                if job.admin_comment == text and not event.private_text:
                     continue
                 is_ours = not job.admin_comment or job.admin_comment.startswith(_OWNER_PREFIX)
                 if is_ours and not await self._comment(job, text):
                     await self._api.comment_ended_job(number, text)
                 if "RUNNING" in job.states:
-                    await self._api.command("notify", str(number), text)
+                    private = _OWNER_PREFIX + (event.private_text or event.owner_text)
+                    await self._api.command("notify", str(number), private)
 
     async def _comment(self, job: SlurmJob, text: str) -> bool:
         """Set a job's `AdminComment`, and return whether it has not ended yet."""

@@ -21,6 +21,7 @@ from collectors.agent.inventory_reports import InventoryReports
 from collectors.agent.jobs.job_metrics import JobMetrics
 from collectors.agent.jobs.job_secrets import JobSecrets
 from collectors.agent.jobs.local_socket import LocalSocketServer
+from collectors.agent.jobs.outside_view import READ_SECONDS, OutsideView
 from collectors.agent.jobs.rank_stacks import StackSampler
 from collectors.agent.jobs.ranks import RankManager
 from collectors.agent.supervisor import Supervisor
@@ -142,6 +143,7 @@ class Agent:
             make_context(config, node, self.boot, self.folders.collectors),
             self._on_collector_signal,
         )
+        self.outside = OutsideView(self.loop, node, self.supervisor.states, self._send_with_user)
         self._found_ranks: list[FoundRank] = []
         self._witnesses_lost = 0
         self.supervisor.on_ranks = self._on_ranks_found
@@ -268,6 +270,7 @@ class Agent:
         self.loop.watch(self._port, self._port.answer)
         self.loop.every(self.section.heartbeat_seconds, self.heartbeats.send)
         self.loop.every(CHECK_SECONDS, lambda: self.reports.check(self.loop.clock.monotonic()))
+        self.loop.every(READ_SECONDS, self.outside.check)
         self.loop.every(self.section.page_seconds, self.ranks.poll)
         for task in (
             self.partner.keep_running,
@@ -317,6 +320,7 @@ class Agent:
             self._secrets.add(rank.job, rank.rank, rank.secrets, self.loop.clock.monotonic())
         if ranks != self._found_ranks:
             self._found_ranks = ranks
+            self.outside.set_ranks(ranks)
             self._update_collectors()
 
     def _has_process(self, job: str) -> bool:
@@ -327,6 +331,11 @@ class Agent:
             self._update_collectors()
 
     def _on_collector_signal(self, signal: Signal) -> None:
+        self.outside.on_signal(signal)
+        if signal.kind != "activity":  # that is one source of several
+            self._send_with_user(signal)
+
+    def _send_with_user(self, signal: Signal) -> None:
         launch = str(signal.data.get("launch"))  # collectors have ids with the user
         own = launch.rpartition(".")[2]
         if is_user_id(own) and "tenant" not in signal.data:
@@ -362,6 +371,7 @@ class Agent:
         self.ranks.report_jobs_again()
         self.reports.send_again()
         self.inventory.send_again()
+        self.outside.send_again()
         self.outgoing.counters.send_again()
         self.outgoing.locations.send_again()
         self._witnesses_lost += 1
@@ -411,7 +421,7 @@ class Agent:
             ranks = {rank.pid: rank for rank in (*starting, *(slot.rank for slot in slots))}
             resumes = self.server.resumes(job_key(order.job or "", order.launch))
             self.stacks.sample(ranks.values(), connections, resumes)
-            count = len(slots)
+            count = len(slots) + self.outside.sample(job_key(order.job or "", order.launch))
         else:
             count = self.ranks.execute(order)
         if order.order == "stop" and order.job is None:

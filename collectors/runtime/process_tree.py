@@ -36,6 +36,8 @@ _STARTERS: Final = frozenset(
 #: Programs that only run others, and so never show which job a rank belongs to. One that is missing
 #: here is taken for the rank's program, and still hides the helpers below it.
 WRAPPERS: Final = _STARTERS | {"bash", "sh", "dash", "zsh"}
+#: Workers of Ray that are followed on one node.
+WORKERS_MAX: Final = 64
 
 
 @dataclass(frozen=True)
@@ -233,6 +235,16 @@ class ProcessTree:
         return pid in others or any(
             ancestor.pid == pid for other in known for ancestor in self._ancestors(other)
         )
+
+    def ray_workers(self, roots: Collection[int]) -> dict[int, tuple[int, ...]]:
+        """Return those of these processes below which Ray runs, each with its busy workers."""
+        found: dict[int, tuple[int, ...]] = {}
+        for pid, process in sorted(self._processes.items()):
+            is_worker = process.command.startswith("ray::") and process.command != "ray::IDLE"
+            if is_worker or process.command == "raylet":
+                for root in (above.pid for above in self._ancestors(pid) if above.pid in roots):
+                    found[root] = (*found.get(root, ()), *[pid] * is_worker)[:WORKERS_MAX]
+        return found
 
     def is_in_script(self, pid: int) -> bool:
         """Return whether a shell or another program of the job waits for a rank or its torchrun.

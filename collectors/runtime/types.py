@@ -42,13 +42,24 @@ class FoundRank(msgspec.Struct, frozen=True, array_like=True):
     """A process that a collector takes for a rank of the job with a key.
 
     `program`: the pid of what it runs, perhaps below a wrapper; 0: unknown, or it uses the SDK.
-    `secrets`: the values of its secret variables.
+    `secrets`: the values of its secret variables. `uid`, `world`: as in `LocalRank`.
+    `hang_seconds`: as `hang_timeout` returns it.
+    `workers`: the pids of Ray's busy workers below it; None: it runs no Ray.
     """
 
     job: str
     rank: int = 0
     program: int = 0
     secrets: tuple[str, ...] = ()
+    uid: int = -1
+    world: int = 0
+    hang_seconds: int | None = None
+    workers: tuple[int, ...] | None = None
+
+    @property
+    def processes(self) -> tuple[int, ...]:
+        """The pids that may run the user's training."""
+        return (self.program, *(self.workers or ()))
 
 
 class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):

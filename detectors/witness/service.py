@@ -39,6 +39,7 @@ from detectors.witness.api import (
     operators,
     pod_jobs,
     reports,
+    stacks,
     teams,
     trial_heartbeats,
 )
@@ -419,6 +420,7 @@ class Witness:
         coverage.add_route(self.routes)
         pod_jobs.add_route(self.routes, self.routes.config.get(AlertsConfig).kubernetes)
         job_states.add_route(self.routes, self.routes.config.get(AlertsConfig).targets)
+        stacks.add_route(self.routes, self.engine)
         trial_heartbeats.add_route(self.routes, self._trial_outcome)
         account = self.config.get(SecuritySection).enroll_account
         if account and self.node_keys is not None:

@@ -10,6 +10,7 @@ from detectors.ledger.protocol import SCHEDULERS, SNAPSHOT_TYPE, OrderTo, Outbox
 from outrider.base.json_types import JsonObject
 from outrider.base.rank_environment import start_environment
 from outrider.incidents import (
+    OPEN,
     Action,
     ActionName,
     CopyRequest,
@@ -20,7 +21,7 @@ from outrider.incidents import (
     RestartTarget,
     SnapshotTarget,
 )
-from outrider.incidents.alerts import ALERT_CHANGED
+from outrider.incidents.alerts import ALERT_CHANGED, FOR_OWNER
 from outrider.incidents.outage_text import full_text
 from outrider.model.fleet import Fleet, Job
 from outrider.model.job_keys import given_id, id_of, name_of
@@ -119,6 +120,12 @@ def resolved_row(
     name = f"{change.incident}.resolved.{fence}"
     after = (record.notice,) if record.notice else ()
     return _notice(record, fence, wall, name, "resolved", "incident.resolved", after=after)
+
+
+def owner_row(record: IncidentRecord, fence: int, wall: float) -> OutboxRow:
+    """Return the notice for a job's owner alone that it is stalled, or has moved again."""
+    kind = TYPES["page"] if record.state in OPEN else "incident.resolved"
+    return _notice(record, fence, wall, f"{record.incident}.{kind}.owner", FOR_OWNER, kind)
 
 
 def alert_row(record: IncidentRecord, now: float, fence: int, wall: float) -> OutboxRow:

@@ -6,7 +6,7 @@ same job name. Pure; standard library only.
 Sources: torchrun's manual (environment variables WORLD_SIZE, LOCAL_WORLD_SIZE, GROUP_WORLD_SIZE,
 TORCHELASTIC_*; PET_* are its own arguments), Slurm's manual of srun (output environment variables),
 Kubernetes' Indexed Jobs (JOB_COMPLETION_INDEX), the documentation of JobSet and Kubeflow
-(JOBSET_NAME, PET_NNODES).
+(JOBSET_NAME, PET_NNODES, JAX_NUM_PROCESSES).
 """
 
 from collections.abc import Mapping, Sequence
@@ -126,6 +126,7 @@ def world_of(environment: Mapping[str, str]) -> int | None:
         nodes = number_of(environment, "PET_NNODES") or 0
         per_node = number_of(environment, "PET_NPROC_PER_NODE") or 0
         world = nodes * per_node or number_of(environment, "SLURM_STEP_NUM_TASKS")
+        world = world or number_of(environment, "JAX_NUM_PROCESSES")
     return world if world and 0 < world <= WORLD_MAX else None
 
 

@@ -20,6 +20,8 @@ Culprit = Literal[
 ]
 #: Culprits that are a part of a machine: the whole machine is drained or quarantined.
 MACHINE_CULPRITS = frozenset({"gpu", "node", "nic", "link"})
+#: The stall of a job that reports no steps.
+UNREPORTED_STALL: Final = "job.gpus_idle"
 #: Faults that are over once their node is up again.
 CRASHES: Final = frozenset({"node.reboot", "node.panic"})
 #: Faults whose signs can go, so that their node opens again by itself.

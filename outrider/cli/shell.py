@@ -35,7 +35,7 @@ except ImportError as error:  # installed with --no-deps, for the SDK alone
 #: terminal of 80 x 24 characters.
 GROUPS: Final[dict[str, dict[str, str]]] = {
     "Start here": {
-        "inspect": "Find faults in logs, metrics, dumps or traces",
+        "why, inspect": "Show where a job hangs; find faults in logs",
         "explain": "Explain an Xid, an NCCL error or a fault class",
         "run, check-resume": "Start and restart a job; test its resume",
         "save, snapshots": "Save a job now; list, export or roll back",

@@ -13,6 +13,8 @@ from outrider.signals import Subject
 
 #: `OutboxRow.action` of a notice that an alert has begun or ended. Only pagers get it.
 ALERT_CHANGED: Final = "alert"
+#: That of a notice for a job's owner. Only the job's scheduler gets it, as an event.
+FOR_OWNER: Final = "owner"
 
 
 class IncidentAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""What counts as a port, as a port that is up, and as a mount that does not answer.
+"""What counts as a port, a port that is up, a mount that does not answer, and a GPU at work.
 
 The agent reads the facts from the kernel, and the converter for Prometheus from node_exporter's
 series. Both decide here. Sources: Linux, `Documentation/ABI/stable/sysfs-class-infiniband` and
@@ -6,7 +6,7 @@ series. Both decide here. Sources: Linux, `Documentation/ABI/stable/sysfs-class-
 """
 
 from enum import Enum, auto
-from typing import Final
+from typing import Final, Literal
 
 from outrider.signals import SignalData
 
@@ -67,3 +67,23 @@ def mount_state(error: str) -> MountState:
 def mount_outcome(operation: str, error: str) -> SignalData:
     """Return the data of the signal `storage` for an operation; an empty `error` is a success."""
     return {"operation": operation, "ok": not error, "error": error or None}
+
+
+GpuLoad = Literal["idle", "spinning", "working"]
+#: A GPU that waits in a collective spins: it is busy, and draws less than this part of its power
+#: limit. Kernels that compute, also those that only move memory, draw more; a waiting one about
+#: 0.15 (H100) to 0.35 (A100).
+SPINNING_UTIL, SPINNING_POWER = 90.0, 0.45
+IDLE_UTIL = 20.0
+
+
+def gpu_load(util: float | None, power_share: float) -> GpuLoad:
+    """Return what a GPU does, by its utilisation and its power.
+
+    Args:
+        util: percent.
+        power_share: part of its power limit that it draws, 0 to 1.
+    """
+    if util is None or util < IDLE_UTIL:
+        return "idle"
+    return "spinning" if util >= SPINNING_UTIL and power_share < SPINNING_POWER else "working"

@@ -23,7 +23,7 @@ from drills.harness.processes import DrillError, end, start
 SOURCE: Final = Path(__file__).parents[2]
 DOCKERFILE: Final = SOURCE / "deploy" / "images" / "Dockerfile"
 PARTS: Final = ("agent", "witness")
-_TOOLS: Final = ("/bin/sh", "/bin/sleep", "/bin/cat")
+_TOOLS: Final = ("/bin/sh", "/bin/sleep", "/bin/cat", "/bin/prlimit", "/bin/setpriv")
 _UNUSED: Final = (
     "site-packages",
     "test",

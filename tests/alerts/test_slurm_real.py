@@ -752,16 +752,18 @@ async def test_a_requeue_keeps_the_log_and_the_owner_finds_the_cause(
             nodes=(),
             jobs=[f"a@{job}"],
             owner_text="GPU 0 of gpu0 has failed",
+            private_text="GPU 0 of gpu0 has failed in upload",
         )
         await scheduler.record(event)
-        await until(lambda: "Outrider: GPU 0 of gpu0 has failed" in log.read_text())
+        await until(lambda: "Outrider: GPU 0 of gpu0 has failed in upload" in log.read_text())
         restart = order(
             5, job="a", launch=str(job), attempt=1, only_if_running=True, fault="gpu.nvlink"
         )
         assert (await scheduler.restart(restart)).status == "done"
         await until(Path(f"{log}.attempt2").exists)
         assert "GPU 0 of gpu0" in log.read_text()
-        assert "AdminComment=Outrider: GPU 0" in slurm.scontrol("show", "job", str(job))
+        record = slurm.scontrol("show", "job", str(job))
+        assert "AdminComment=Outrider: GPU 0" in record and "upload" not in record
     finally:
         slurm.call("scancel", str(job))
         await until(lambda: slurm.are_idle(len(slurm.nodes)))

@@ -19,6 +19,7 @@ from collectors.runtime.types import (
     CallTracker,
     CollectorContext,
     CollectorError,
+    FoundRank,
     LocalRank,
     NoData,
     RankUpdate,
@@ -262,6 +263,19 @@ def test_reports_unreachable_peers_as_errors_of_rank_zero(server: FakeRas, tmp_p
     ] == [
         ("collective_error", 0, "10.0.0.7", 3, "dead"),
     ]
+
+
+def test_a_job_without_the_sdk_moves_if_its_counts_change(server: FakeRas, tmp_path: Path) -> None:
+    ras = make_ras(server, tmp_path)
+    update = RankUpdate(found=[FoundRank("j1@7", 0, 100)], suspected_job="j1")
+    said = []
+    for count in (42, 42, 43):
+        server.answer = json.dumps(STATUS).replace("41", "42").replace("42", str(count))
+        ras.on_update(update)
+        said.append([(signal.kind, signal.value) for signal in ras.read(1.0).signals])
+    assert said == [[], [("activity", "still")], [("activity", "moving")]]
+    ras.on_update(RankUpdate(found=[FoundRank("j1@7", 0, 999)], suspected_job="j1"))
+    assert ras.read(2.0) == Readings(), "another job has the port"
 
 
 def test_silent_ras_is_an_error_within_the_deadline() -> None:

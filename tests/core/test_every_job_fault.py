@@ -8,6 +8,7 @@ from rerun_job import ReplayedJob
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
+from testbed.hangs.plain_job import UPLOAD, PlainJob
 
 
 def train(cluster: Cluster, losses: list[float], first: int = 0, **data: object) -> None:
@@ -129,11 +130,7 @@ def standing(cluster: Cluster) -> None:
 
 
 def gpus_idle(cluster: Cluster) -> None:
-    cluster.stepping = False
-    cluster.submit("17")
-    for number in range(1, 9):
-        cluster.signal("gpu_state", node=f"n{number}", gpu=0, data={"util": 100 * (number != 2)})
-    cluster.run(205)
+    PlainJob(cluster).stall(105, {1: UPLOAD})
 
 
 SEQUENCES: dict[str, Callable[[Cluster], None]] = {

@@ -4,11 +4,10 @@ import itertools
 
 import pytest
 
-from detectors.core.witness.engine import Engine
-from drills.harness.core_cluster import Cluster, small_fleet
-from outrider.config.policy import FaultRule, Policy, ScopeRule
+from drills.harness.core_cluster import Cluster
+from outrider.config.policy import Policy, ScopeRule
 from outrider.incidents import Verdict
-from outrider.signals import PendingCall, Signal
+from outrider.signals import PendingCall
 from testbed.hangs.pausing_job import (
     HANGS,
     PAUSES,
@@ -235,35 +234,3 @@ def test_an_incident_records_that_its_job_has_continued():
         cluster.run(seconds)
     (resolved,) = cluster.changes("resolved")
     assert resolved.details.paused_s == pytest.approx(40, abs=1)
-
-
-@pytest.mark.parametrize(
-    ("busy_seconds", "idle", "has_fault", "is_reported"),
-    [
-        pytest.param(60, [2], False, True, id="the others wait"),
-        pytest.param(60, [0], False, False, id="a server's workers wait for requests"),
-        pytest.param(660, [0], False, True, id="rank 0 after a long time of work"),
-        pytest.param(660, range(4), False, False, id="a notebook"),
-        pytest.param(60, range(4), True, True, id="since a fault"),
-    ],
-)
-def test_a_job_without_steps_is_judged_by_its_gpus(busy_seconds, idle, has_fault, is_reported):
-    engine = Engine(small_fleet(), Policy(mode="act"), "w1", ("w1",))
-    found = engine.observe(Signal(t=0.0, kind="job", job="j1", value=1), 0.0)
-    for t in range(0, busy_seconds + 240, 10):
-        if has_fault and t == busy_seconds:
-            engine.observe(Signal(t=t, kind="xid", node="n1", gpu=0, value=119), t)
-        for rank in range(4):
-            data = {"util": 0 if t >= busy_seconds and rank in idle else 100}
-            found += engine.observe(
-                Signal(t=t, kind="gpu_state", node=f"n{rank + 1}", gpu=0, data=data), t
-            )
-        found += engine.advance(t)
-    responses = {vote.response for vote in found if getattr(vote, "fault", "") == "job.gpus_idle"}
-    assert responses == ({"page"} if is_reported else set())
-
-
-@pytest.mark.parametrize("response", ["drain", "restart"])
-def test_no_policy_acts_on_idle_gpus(response):
-    with pytest.raises(ValueError, match="only notifies"):
-        Policy(faults={"job.gpus_idle": FaultRule(response=response)})

@@ -43,6 +43,7 @@ operator_groups = ["vision"]
 secret_file = "secrets/proxy"
 addresses = ["127.0.0.0/8"]
 operator_groups = ["sre"]
+viewer_groups = ["audit"]
 [site]
 mode = "advise"
 [fleet]
@@ -92,7 +93,10 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Site]:
+async def site(
+    tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Site]:
+    monkeypatch.setattr("detectors.witness.api.stacks.ANSWER_SECONDS", 0.0)  # it has no agents
     make_secrets(tmp_path, ["n1"])
     for name in ("team", "team-viewer", "proxy"):
         write_secret(tmp_path / "secrets" / name)
@@ -189,6 +193,25 @@ async def test_a_team_sees_all_incidents_that_touch_its_jobs(site: Site, path: s
     async with site.client.get(path, headers=site.bearer("team-viewer")) as answer:
         text = (await answer.content.readline()).decode()
     assert "a1-own" in text and "a3-machine" in text and "secret" not in text
+
+
+async def test_only_its_team_and_operators_get_the_stacks_of_a_job(site: Site, monkeypatch) -> None:
+    async def why(job: str, headers: dict[str, str]) -> tuple[int, str]:
+        answer = await site.client.post("/v1/why", json={"job": job}, headers=headers)
+        return answer.status, await answer.text()
+
+    async def answer_orders(orders: object) -> None:
+        for job in ("vision-1", "secret-job"):
+            places = [{"ranks": [0], "activity": "sleep", "frames": [f"{job} (a.py:1)"]}]
+            data = {"is_answer": True, "places": places}
+            site.witness.engine.observe(Signal(t=0, kind="activity", node="n1", job=job, data=data))
+
+    monkeypatch.setattr(site.witness.ledger, "put_orders", answer_orders)
+    status, text = await why("vision-1", site.bearer("team-viewer"))
+    assert status == 200 and "vision-1 (a.py:1)" in text and "secret" not in text
+    assert "secret-job (a.py:1)" in (await why("secret-job", site.person("sre")))[1]
+    assert (await why("secret-job", site.bearer("team")))[0] == 404
+    assert (await why("vision-1", site.person("audit")))[0] == 403
 
 
 async def test_a_team_cannot_take_every_page_of_the_console(site: Site) -> None:

@@ -6,6 +6,7 @@ import { Decide, Line, Maintenance, sorted } from "./incidents.js";
 import { ago, Chip, DAY_SECONDS, Empty, figure, LETTERS, link, percent, Prose, Range, since, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
 import { incidentMarks, MarkLegend, Plot, WorkMap } from "./charts.js";
 import { JobTimeline } from "./jobtimeline.js";
+import { Why } from "./why.js";
 
 const EVERY_MS = 2000;
 /** The time line comes from files, and is read less often. */
@@ -133,6 +134,7 @@ export function JobPage({ name }) {
     <div class="buttons"><${Maintenance} what="job" names=${[job.job, job.key]} />
       <${Decide} id="restart" title=${t("Restart")} path="/v1/restart" body=${{ job: text(job.key || job.job) }}
         what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: job.ranks, name: text(job.job) })} /></div>
+    <${Why} key=${name} job=${job} />
     <div class="tools"><${Range} value=${length} set=${setLength} /></div>
     ${intervalsError ? html`<${Wait} error=${`${t("Time line")}: ${intervalsError}`} />` : null}
     ${intervals?.length ? html`<${JobTimeline} job=${job} intervals=${intervals} incidents=${about} range=${range} />` : null}

@@ -20,7 +20,7 @@ def job_stop(
 
     Args:
         hangs: it is suspected of a hang.
-        stuck_t: since when a broken part has left it stuck, if it is a plain job.
+        stuck_t: since when a plain job is stuck, by a broken part or past a limit that was set.
     """
     kind: StopKind
     has_ended_unseen = state.has_ended_unseen

@@ -26,10 +26,10 @@ from detectors.core.rules.hosts.storage import StorageRule
 from detectors.core.rules.hosts.unstable_nodes import UnstableNodeRule
 from detectors.core.rules.jobs.exits import ExitRule
 from detectors.core.rules.jobs.hang import HangRule
-from detectors.core.rules.jobs.idle_gpus import IdleGpuRule
 from detectors.core.rules.jobs.job_progress import JobProgressRule
 from detectors.core.rules.jobs.reruns import RerunRule
 from detectors.core.rules.jobs.steps import StepRules
+from detectors.core.rules.jobs.unreported_stalls import UnreportedStallRule
 from detectors.core.rules.lost_witnesses import LostWitnessRule
 from detectors.core.rules.metrics_stores import MetricsStoreRule
 from detectors.core.rules.network.port_links import PortLinkRule
@@ -74,7 +74,8 @@ def add_rules(
     domains = DomainRule(context, arrivals, silence, locate, hangs.is_hung)
     unstable = UnstableNodeRule(context, silence.age, domains.is_unexplained)
     stuck = StuckJobs(context, health.loads)
-    views = WitnessViews(context, arrivals, silence, exits, hangs, stuck)
+    unreported = UnreportedStallRule(context, hangs.pauses, request)
+    views = WitnessViews(context, arrivals, silence, exits, hangs, stuck, unreported)
     rules.arrange(
         # Votes leave in this order. Parts come before jobs, so that a stall or an exit joins the
         # incident of its cause.
@@ -98,7 +99,7 @@ def add_rules(
             MetricsStoreRule(context),
             exits,
             hangs,
-            IdleGpuRule(context, health.loads),
+            unreported,
             StepRules(context),
             RerunRule(context),
             heartbeats,

@@ -5,19 +5,21 @@ begins the next trial. One that lives on may be a notebook, or may save. So a jo
 its other GPUs wait in a collective, and no script waits for its ranks.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from detectors.core.cluster.gpu_index import Gpu
 from detectors.core.cluster.job_state import JobState
 from detectors.core.rules.base import Rule, RuleContext
-from detectors.core.rules.jobs.idle_gpus import LoadReader
 from outrider.catalogue.faults import FAULTS, MACHINE_CULPRITS
 from outrider.incidents import Verdict, Vote
 from outrider.signals import Subject
 
 #: How long a job has to end by itself, after the fault and after its first failed rank, seconds.
 STUCK_SECONDS: Final = 30.0
+
+#: (node, now, since) -> its GPUs with readings since then, each `idle`, `spinning` or `working`.
+LoadReader = Callable[[str, float, float], Iterable[tuple[Gpu, str]]]
 
 
 class _Fault(NamedTuple):

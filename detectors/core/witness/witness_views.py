@@ -12,6 +12,7 @@ from detectors.core.rules.base import Rule, RuleContext
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from detectors.core.rules.jobs.exits import ExitRule
 from detectors.core.rules.jobs.hang import HangRule
+from detectors.core.rules.jobs.unreported_stalls import UnreportedStallRule
 from detectors.core.witness.stuck_jobs import StuckJobs
 from outrider.incidents import Decision, JobStop, StopKind, Vote, WitnessView
 from outrider.model.job_keys import from_short_form
@@ -45,6 +46,7 @@ class WitnessViews(Rule):
         exits: ExitRule,
         hangs: HangRule,
         stuck: StuckJobs,
+        unreported: UnreportedStallRule,
     ) -> None:
         super().__init__(context)
         self._arrivals = arrivals
@@ -52,6 +54,7 @@ class WitnessViews(Rule):
         self._exits = exits
         self._hangs = hangs
         self.stuck = stuck
+        self._unreported = unreported
         self._due = NEVER if self.thresholds.is_ongoing else inf
         #: Jobs that the last view had as stopped.
         self._stops: dict[str, JobStop] = {}
@@ -86,7 +89,7 @@ class WitnessViews(Rule):
 
     def _stop_of(self, state: JobState, now: float) -> JobStop | None:
         hangs = self._hangs.is_suspected(state)
-        stuck_t = self.stuck.stuck_since(state, now)
+        stuck_t = self.stuck.stuck_since(state, now) or self._unreported.overdue_since(state)
         stop = job_stop(state, hangs=hangs, stuck_t=stuck_t, policy=self.policy, now=now)
         if stop is not None and stop.kind == "quiet" and self._silence.is_unseen(state, now):
             return replace(stop, is_unseen=True)

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from detectors.core.rules.analysis.collective_waits import GpuLoad, gpu_load, is_waiting
+from detectors.core.rules.analysis.collective_waits import is_waiting
 from detectors.core.rules.gpus.nvlink_errors import LINK_DOWN
 from detectors.core.rules.network.port_counters import LOSSES_PER_SECOND, TOGETHER_MIN
 from detectors.inspect.context import Context
@@ -23,6 +23,7 @@ from detectors.inspect.scrapes.signals import (
 from detectors.inspect.signal_replay import Recording
 from outrider.catalogue import FAULTS, Culprit
 from outrider.catalogue.codes import CodeBook, read_code
+from outrider.parsers.hardware_states import GpuLoad, gpu_load
 from outrider.parsers.scrapes.dcgm import HEALTH_STATUS
 from outrider.signals import Subject
 

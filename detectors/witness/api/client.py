@@ -73,6 +73,14 @@ class Client:
             self._request("/healthz", None, token)  # puts a witness first that does not hang
         return self._request(path, msgspec.json.encode(body), token)
 
+    def ask(self, path: str, body: Mapping[str, object]) -> Any:
+        """Return the answer to a POST request that a team's viewer may make too."""
+        try:
+            token = self._security.operator_tokens()[0]
+        except InputError:
+            token = self._viewer_token()
+        return self._request(path, msgspec.json.encode(body), token)
+
     def _viewer_token(self) -> str:
         """Return a viewer's token, or an operator's where only that is configured or readable."""
         try:

@@ -39,6 +39,7 @@ from detectors.witness.status.alert_states import (
     is_notable,
     next_alerts,
 )
+from outrider.catalogue.faults import UNREPORTED_STALL
 from outrider.incidents import (
     CONFIRMED,
     OPEN,
@@ -57,6 +58,7 @@ from outrider.incidents import (
     shifted,
     short_hash,
 )
+from outrider.incidents.alerts import FOR_OWNER
 from outrider.incidents.outage_text import SUBMIT_AGAIN, full_text
 from outrider.model.fleet import Job
 from outrider.model.job_keys import by_key, by_name, name_of
@@ -239,6 +241,7 @@ class LedgerWrites:
             if counted.incident in resting:
                 live[counted.incident] = muted_by(counted.incident)
         for name, mute in live.items():
+            self._notify_owner(self.records[name], mute)
             self._notify_of(self.records[name], mute)
         self._outage_pages_due.clear()
         alerted = {
@@ -255,6 +258,13 @@ class LedgerWrites:
                 )
 
     # --- notices and alerts ---
+
+    def _notify_owner(self, record: IncidentRecord, mute: Mute | None) -> None:
+        """Queue the notice of a stall that the job itself cannot report."""
+        is_due = record.fault == UNREPORTED_STALL and record.state in CONFIRMED and mute is None
+        if is_due and FOR_OWNER not in record.times:
+            self._write(record.with_time(FOR_OWNER, self.now), "told", {"reason": "its owner"})
+            self.outbox.append(webhook_bodies.owner_row(record, self.fence, self._wall))
 
     def _notify_of(self, record: IncidentRecord, mute: Mute | None) -> None:
         """Queue an incident's first notice, or one more if a job is down for a new reason."""
@@ -354,6 +364,8 @@ class LedgerWrites:
         self._write(record, change.event, line, t=change.t)
         if change.event in ("confirmed", "resolved"):
             self._verdict(change)
+        if change.event == "resolved" and FOR_OWNER in record.times and record.details.paused_s:
+            self.outbox.append(webhook_bodies.owner_row(record, self.fence, self._wall))
         if change.event == "refuted":
             self.orders += webhook_bodies.drop_orders(change.incident, self._unused_copies(change))
         if change.event == "resolved" and was_notified:

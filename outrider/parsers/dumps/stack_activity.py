@@ -89,6 +89,8 @@ _RULES: Final[tuple[tuple[Activity, re.Pattern[str], re.Pattern[str]], ...]] = t
             r"(?:_forward|_backward|_next|_prev)?\w*|ncclGroupEnd|wait_tensor|monitored_barrier)$",
             r"",
         ),
+        ("collective", r"", r"/jax/experimental/multihost_utils"),
+        ("gpu", r"^(?:_value|block_until_ready|try_to_block|device_get)$", r"/jax/_src/"),
         (
             "gpu",
             r"synchronize|cuda\w*(?:Synchronize|Malloc|Free|Launch|Memcpy|Event)\w*|cu(?:Ctx|"

@@ -72,7 +72,7 @@ def group_by_location(
                 activity = (
                     "collective" if awaits_work else activity.replace("collective", "unknown")
                 )
-        ranks[activity, _shown(frames)].append(rank)
+        ranks[activity, shown_frames(frames)].append(rank)
     return [
         StackLocation(ranks=tuple(group), activity=activity, frames=shown)
         for (activity, shown), group in ranks.items()
@@ -96,7 +96,8 @@ def is_library(frame: Frame) -> bool:
     return _LIBRARY.search(frame.file) is not None
 
 
-def _shown(frames: list[tuple[Frame, int]]) -> tuple[str, ...]:
+def shown_frames(frames: list[tuple[Frame, int]]) -> tuple[str, ...]:
+    """Return the innermost frame, and the user's own that have led to it."""
     own = [(frame, line) for frame, line in frames[1:] if not is_library(frame)]
     return tuple(
         f"{frame.function} ({'/'.join(frame.file.split('/')[-2:])}:{line})"[:FRAME_CHARS_MAX]

@@ -180,8 +180,8 @@ class Stall:
             if rank.waits.still_s >= FRESH_SECONDS
         ) and bool(self.awaited_ranks(size))
 
-    def locations(self, first: Collection[int]) -> list[tuple[int, str]]:
-        """Return stack locations as text, each with one of its ranks.
+    def groups(self, first: Collection[int]) -> list[list[int]]:
+        """Return the ranks at each of the stack locations that are named.
 
         Those of the ranks `first` lead, then come the rarest ones, and the commonest is last.
         """
@@ -189,13 +189,15 @@ class Stall:
         for number, rank in sorted(self.ranks.items()):
             ranks[rank.place.frames].append(number)
         leading = set(first)
-        order = sorted(
-            ranks.items(), key=lambda item: (leading.isdisjoint(item[1]), len(item[1]), item[1])
-        )
-        shown = order if len(order) <= PLACES_SHOWN else [*order[: PLACES_SHOWN - 1], order[-1]]
+        order = sorted(ranks.values(), key=lambda same: (leading.isdisjoint(same), len(same), same))
+        return order if len(order) <= PLACES_SHOWN else [*order[: PLACES_SHOWN - 1], order[-1]]
+
+    def locations(self, first: Collection[int]) -> list[tuple[int, str]]:
+        """Return the stack locations of `groups` as text, each with one of its ranks."""
+        places = ((same, self.ranks[same[0]].place.frames) for same in self.groups(first))
         return [
-            (numbers[0], f"{name_ranks(numbers)}: {' < '.join(frames) or 'no answer'}")
-            for frames, numbers in shown
+            (same[0], f"{name_ranks(same)}: {' < '.join(frames) or 'no answer'}")
+            for same, frames in places
         ]
 
     def describe(self, size: int) -> str:

@@ -61,6 +61,8 @@ class RasPoll:
     missing: list[RasRank] = field(default_factory=list)
     failed: list[RasRank] = field(default_factory=list)
     ranks: int = 0
+    #: The operations that all ranks have launched together; only JSON has them.
+    launched: int = 0
     members: list[RasRank] = field(default_factory=list)
     pids: set[int] = field(default_factory=set)
     ahead: set[Process] = field(default_factory=set)
@@ -262,6 +264,7 @@ def _add_lagging(poll: RasPoll, name: str, ranks: list[JsonObject], line: int) -
     launched = [(_table(rank.get("collective_counts")), rank) for rank in ranks]
     for operation in sorted({key for counts, _ in launched for key in counts}):
         counts = [(_int(by_operation.get(operation)) or 0, rank) for by_operation, rank in launched]
+        poll.launched += sum(count for count, _ in counts)
         front = max(count for count, _ in counts)
         behind = [(count, rank) for count, rank in counts if count < front]
         if behind:

@@ -772,7 +772,7 @@ groups:
       cluster: cluster
       source: rules
     annotations:
-      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job that reports no steps may hang: its GPUs are idle.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
+      summary: '{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job that reports no steps is stalled.{{ range $k, $v := $labels }}{{ if eq $k "node" }} node {{ $v }}{{ end }}{{ if eq $k "gpu" }} gpu {{ $v }}{{ end }}{{ if eq $k "nic" }} nic {{ $v }}{{ end }}{{ if eq $k "switch" }} switch {{ $v }}{{ end }}{{ if eq $k "job" }} job {{ $v }}{{ end }}{{ end }}'
       description: 'Outrider confirmed job.gpus_idle. Repair: investigate. Response, evidence and actions: `outrider incidents`.'
       runbook: outrider explain job.gpus_idle
   - alert: OutriderJobCopiesMissing

@@ -12,7 +12,7 @@ same functions.
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from outrider.parsers.dumps.stalls import Stall
 from outrider.signals import (
@@ -432,27 +432,9 @@ def _instances(
 
 # --- without records: what the GPUs of a hung job do ---
 
-GpuLoad = Literal["idle", "spinning", "working"]
-#: A GPU that waits in a collective spins: it is busy, and draws less than this part of its power
-#: limit. Kernels that compute, also those that only move memory, draw more; a waiting one about
-#: 0.15 (H100) to 0.35 (A100).
-SPINNING_UTIL, SPINNING_POWER = 90.0, 0.45
-IDLE_UTIL = 20.0
 #: GPUs that must spin, and part of all that are not idle, before an idle one is the one that they
 #: wait for.
 SPINNING_MIN, SPINNING_PART = 3, 0.8
-
-
-def gpu_load(util: float | None, power_share: float) -> GpuLoad:
-    """Return what a GPU does, by its utilisation and its power.
-
-    Args:
-        util: percent.
-        power_share: part of its power limit that it draws, 0 to 1.
-    """
-    if util is None or util < IDLE_UTIL:
-        return "idle"
-    return "spinning" if util >= SPINNING_UTIL and power_share < SPINNING_POWER else "working"
 
 
 def is_waiting(spinning: int, working: int) -> bool:

@@ -10,12 +10,13 @@ from statistics import median
 from typing import Final
 
 from detectors.core.cluster.gpu_index import Gpu, GpuIndex
-from detectors.core.rules.analysis.collective_waits import SPINNING_POWER, gpu_load, is_waiting
+from detectors.core.rules.analysis.collective_waits import is_waiting
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.pcie import CorrectedErrors
 from outrider.catalogue.faults import FAULTS
 from outrider.config.detection import ReadingLimits
 from outrider.incidents import Evidence, confirmation
+from outrider.parsers.hardware_states import SPINNING_POWER, gpu_load
 from outrider.signals import (
     NO_SERIES,
     STORE,

@@ -159,7 +159,7 @@ class HangRule(Rule):
         self._node_suspected = node_suspected
         self._find_outlier_gpu = idle_gpu
         self._request = request
-        self._pauses = PauseBook()
+        self.pauses = PauseBook()
         self.jobs: dict[str, JobStall] = {}
         #: Job -> when it is judged next; one that is absent is judged with the next one.
         self._judge_t: dict[str, float] = {}
@@ -203,7 +203,7 @@ class HangRule(Rule):
             if delay > max(PAUSE_SECONDS_MIN, (self.policy.hang_steps - 1) * usual):
                 is_own = known.stall.progress_t >= known.step_t
                 sites = sites_of(known.stall) if is_own else ()
-                self._pauses.note_end(state.run, sites, known.step, seconds)
+                self.pauses.note_end(state.run, sites, known.step, seconds)
 
     def phase_reported(self, state: JobState, now: float) -> None:
         """Handle a phase, which has its own limit."""
@@ -215,10 +215,10 @@ class HangRule(Rule):
         self._wake(state)
 
     def remember(self, memory: EngineMemory) -> None:
-        memory.pauses.update(self._pauses.runs)
+        memory.pauses.update(self.pauses.runs)
 
     def recall(self, memory: EngineMemory, now: float) -> None:
-        self._pauses.runs.update(memory.pauses)
+        self.pauses.runs.update(memory.pauses)
         self._judge_t.clear()
         self.wake_at(0.0)
 
@@ -556,7 +556,7 @@ class HangRule(Rule):
             text += early_ends(state)
         is_working = known.stall.is_working(now, is_first_step=not state.stepping)
         is_working = is_working or known.positions.is_moving()
-        is_known = self._pauses.like(state.run, sites_of(known.stall), state.step) is not None
+        is_known = self.pauses.like(state.run, sites_of(known.stall), state.step) is not None
         known.limit = limit
         known.is_expected = (
             (is_working or is_known)
