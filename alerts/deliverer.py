@@ -668,8 +668,6 @@ class Deliverer:
     def _targets(self, row: OutboxRow) -> list[str]:
         if row.target:
             return [row.target]
-        if row.action == FOR_OWNER:
-            return []
         return [
             name
             for name, route in self.routes.items()
@@ -680,6 +678,9 @@ class Deliverer:
     async def _fan_out(self, row: OutboxRow) -> None:
         """Replace an unaddressed row by one for each target that handles its type."""
         self._events.add(row)
+        if row.action == FOR_OWNER:
+            await self._mark_accepted(row, ResultDetail())
+            return
         names = self._targets(row)
         if not names:
             reason = f"no target handles {row.type}"

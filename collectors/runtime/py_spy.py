@@ -36,6 +36,10 @@ class _SpyFrame(msgspec.Struct):
     filename: str
     line: int
 
+    def as_frame(self) -> tuple[Frame, int]:
+        """Return it as faulthandler would, which does not name a method's class."""
+        return Frame(self.name.rpartition(".")[2][:200], self.filename[-400:]), self.line
+
 
 class _SpyThread(msgspec.Struct):
     frames: list[_SpyFrame]
@@ -99,7 +103,7 @@ def _threads(output: bytes, pid: int) -> list[Frames]:
     threads = msgspec.json.decode(output, type=list[_SpyThread])[::-1]  # it lists the oldest last
     threads.sort(key=lambda one: one.os_thread_id != pid and one.thread_name != "MainThread")
     return [
-        [(Frame(at.name[:200], at.filename[-400:]), at.line) for at in thread.frames[:FRAMES_MAX]]
+        [at.as_frame() for at in thread.frames[:FRAMES_MAX]]
         for thread in threads[:THREADS_MAX]
         if thread.frames
     ]

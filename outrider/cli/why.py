@@ -1,5 +1,6 @@
 """`outrider why`: show where the ranks of a running job are."""
 
+import contextlib
 import os
 import shutil
 import socket
@@ -19,7 +20,7 @@ from collectors.processes import Processes
 from collectors.runtime.tcp_traffic import TcpTraffic
 from collectors.runtime.types import CallTracker, CollectorContext, FoundRank, Readings
 from outrider.base.command_line.options import config_option
-from outrider.base.errors import OutriderError
+from outrider.base.errors import InputError, OutriderError
 from outrider.base.rank_environment import RANK_VARIABLES
 from outrider.config.collectors import CollectorsSection
 from outrider.config.site import read_config
@@ -40,16 +41,17 @@ WAIT_SECONDS: Final = 10.0
 def why(job: str | None, config: Path | None, pid: int | None, part: bool) -> None:
     """Show why JOB is stuck: which rank the others wait for, in which function and line.
 
-    JOB is its scheduler's id or its name. It needs no change, and is not stopped. With a site, the
-    agents read it for its team or an operator. Without one, this reads your own jobs: a Slurm job
-    on all of its nodes, and otherwise those on this machine.
+    JOB is its scheduler's id or its name. It needs no change, and is not stopped. With a token of a
+    site, the agents read it for its team or an operator. Without one, this reads your own jobs:
+    a Slurm job on all of its nodes, and otherwise those on this machine.
     """
     if job and pid:
         raise click.UsageError("give JOB or --pid, not both")
     if job and config and not part:
-        found = Client(read_config(config), WAIT_SECONDS).ask("/v1/why", {"job": job})
-        click.echo("\n".join(found["lines"]))
-        return
+        client = Client(read_config(config), WAIT_SECONDS)
+        with contextlib.suppress(InputError):  # most owners can read no token
+            click.echo("\n".join(client.ask("/v1/why", {"job": job})["lines"]))
+            return
     node = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
     if job and not part and (answers := _from_slurm(job)):
         _show(answers)
@@ -57,7 +59,11 @@ def why(job: str | None, config: Path | None, pid: int | None, part: bool) -> No
     jobs = _local_jobs(job, pid)
     if not jobs and not part:
         what = f"process {pid}" if pid else f"job {job}" if job else "job"
-        advice = "" if pid else "; name a process with --pid, or a site with --config"
+        advice = (
+            ""
+            if pid
+            else "; name a process with --pid, or use a site's token"
+        )
         raise OutriderError(f"no {what} of yours runs on this machine{advice}")
     for key, ranks in jobs.items():
         if part:
@@ -68,8 +74,8 @@ def why(job: str | None, config: Path | None, pid: int | None, part: bool) -> No
 
 
 def _show(answers: dict[str, ActivityPayload]) -> None:
-    size = sum(len(place.ranks) for answer in answers.values() for place in answer.places)
-    stacks = JobStacks(answers, size)
+    ranks = {rank for answer in answers.values() for place in answer.places for rank in place.ranks}
+    stacks = JobStacks(answers, len(ranks))
     click.echo("\n".join(stacks.lines()))
     if os.geteuid() and not all(has_stack(rank.place) for rank in stacks.stall.ranks.values()):
         click.echo("Where the kernel lets only root read Python's stacks, use sudo or a site.")

@@ -6,6 +6,7 @@ import sys
 from math import inf
 
 import pytest
+from support.launchers import until
 
 from collectors.agent.jobs import outside_stacks
 from collectors.agent.jobs.job_motion import GpuPower, JobMotion
@@ -14,6 +15,8 @@ from collectors.agent.jobs.rank_work import read_trees
 from collectors.runtime import py_spy
 from collectors.runtime.process_tree import ProcessInfo, ProcessTree
 from collectors.runtime.types import FoundRank
+from outrider.parsers.dumps.stack_locations import activity_by_libraries
+from outrider.parsers.dumps.stacks import Frame
 
 SCRIPT = """
 import multiprocessing, os, sys
@@ -78,6 +81,20 @@ def test_a_job_whose_readings_have_ceased_is_unknown():
     assert (job.verdict(40.0), job.verdict(100.0)) == ("still", "unknown")
 
 
+@pytest.mark.parametrize(
+    ("function", "file", "activity"),
+    [
+        ("all_reduce", "/site-packages/torch/distributed/distributed_c10d.py", "collective"),
+        ("_value", "/site-packages/jax/_src/array.py", "gpu"),
+        ("recv_bytes", "/lib/python3.15/multiprocessing/connection.py", "unknown"),
+        ("send_report", "/home/train.py", "unknown"),
+        ("synchronize_files", "/home/train.py", "unknown"),
+    ],
+)
+def test_only_a_library_shows_that_a_rank_waits(function, file, activity):
+    assert activity_by_libraries([Frame(function, file), Frame("main", "/home/a.py")]) == activity
+
+
 def test_only_the_busy_workers_of_ray_are_followed():
     names = ["ray", "raylet", "ray::IDLE", "ray::Worker.fit"]
     processes = [ProcessInfo(10 + at, min(9 + at, 11), 1, name) for at, name in enumerate(names)]
@@ -110,6 +127,19 @@ def test_names_the_line_of_a_rank_and_of_its_child_without_values(blocked):
     assert child.frames[0].startswith("read_shard (") and len(child.frames) == 1
     assert "hunter2" not in str(found)
     assert read_counters([blocked.program], None)["log"].keys() == {str(blocked.program)}
+
+
+@pytest.mark.real
+@pytest.mark.skipif(os.geteuid() != 0, reason="Yama may let only root read a process")
+def test_a_server_waits_for_requests(monkeypatch):
+    monkeypatch.setattr(outside_stacks, "RANKS_SECONDS", 120.0)
+    command = [sys.executable, "-m", "http.server", "0", "--bind", "127.0.0.1"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        try:
+            rank = FoundRank("j@1", 0, server.pid, uid=0)
+            until(lambda: stacks_of(rank).places[0].activity == "requests")
+        finally:
+            server.kill()
 
 
 @pytest.mark.real

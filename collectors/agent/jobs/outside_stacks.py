@@ -15,7 +15,7 @@ from collectors.runtime.pidfd import process_state
 from collectors.runtime.py_spy import Frames, read_threads
 from collectors.runtime.types import FoundRank
 from outrider.base.rank_environment import WORLD_MAX
-from outrider.parsers.dumps.stack_locations import activity_of, is_library, shown_frames
+from outrider.parsers.dumps.stack_locations import activity_by_libraries, is_library, shown_frames
 from outrider.parsers.dumps.stalls import UNCLEAR, WAITING
 from outrider.signals import ActivityPayload, StackLocation
 
@@ -110,7 +110,7 @@ def _place(pid: int, threads: list[Frames]) -> _Place:
         name = _printable(read_text(f"/proc/{pid}/comm") or "?")
         where = f"kernel: {channel[:60]}, " if channel else ""
         return "unknown", (f"{name} ({where}state {process_state(pid)})",)
-    activity = activity_of([frame for frame, _ in frames])
+    activity = activity_by_libraries([frame for frame, _ in frames])
     is_handed_work = frames[0][0].file.endswith(("/threading.py", "/queue.py", "/queues.py"))
     loops = threads if is_handed_work else [frames]
     if activity not in (*WAITING, "data") and is_library(frames[0][0]) and any(map(_serves, loops)):

@@ -4,6 +4,7 @@ import contextlib
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -21,7 +22,7 @@ _LIBRARY: Final = re.compile(
     r"(?:^|/)torch/|/outrider/(?:sdk|launcher)/|-packages/|/lib/python3|^<|(?<!\.py)$"
 )
 _COMMUNICATION: Final = re.compile(
-    r"/torch/(?:distributed|nn/parallel)/|/torch/_ops|/deepspeed/comm/"
+    r"/torch/(?:distributed|nn/parallel)/|/torch/_ops|/deepspeed/comm/|/multihost_utils"
 )
 #: DDP's all-reduce is awaited within the backward pass.
 _BACKWARD: Final = re.compile(r"(?:^|/)torch/autograd/")
@@ -89,6 +90,18 @@ def activity_of(frames: list[Frame]) -> str:
     if activity == "collective" and frame != frames[0] and not is_library(frames[0]):
         return "compute"  # the model's own code, which a pipeline has called
     return activity
+
+
+def activity_by_libraries(frames: list[Frame]) -> str:
+    """Return `activity_of`, but a wait for peers or the GPU only within a library for that.
+
+    For a rank that cannot be asked whether an operation is pending: a name alone proves nothing.
+    """
+    activity = activity_of(frames)
+    inner = list(takewhile(is_library, frames))
+    if activity == "collective" and not any(_COMMUNICATION.search(at.file) for at in inner):
+        return "unknown"
+    return "unknown" if activity == "gpu" and not inner else activity
 
 
 def is_library(frame: Frame) -> bool:
