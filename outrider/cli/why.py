@@ -59,11 +59,7 @@ def why(job: str | None, config: Path | None, pid: int | None, part: bool) -> No
     jobs = _local_jobs(job, pid)
     if not jobs and not part:
         what = f"process {pid}" if pid else f"job {job}" if job else "job"
-        advice = (
-            ""
-            if pid
-            else "; name a process with --pid, or use a site's token"
-        )
+        advice = "" if pid else "; name a process with --pid, or use a site's token"
         raise OutriderError(f"no {what} of yours runs on this machine{advice}")
     for key, ranks in jobs.items():
         if part:

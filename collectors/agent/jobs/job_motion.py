@@ -6,7 +6,6 @@ Each source says `moving`, `still` or `unknown`, and one that moves is enough.
 from collections import Counter, deque
 from collections.abc import Mapping
 from math import inf
-from statistics import median
 from typing import Final, NamedTuple
 
 from collectors.agent.jobs.rank_work import BYTES_A_SECOND_MIN
@@ -84,7 +83,7 @@ class JobMotion:
         for uuid, gpu in gpus.items():
             past = self._watts.setdefault(uuid, deque(maxlen=POWER_READINGS))
             load = gpu_load(gpu.util, gpu.watts / gpu.limit_watts)
-            has_fallen = bool(past) and gpu.watts < POWER_PART * median(past)
+            has_fallen = bool(past) and gpu.watts < POWER_PART * sorted(past)[len(past) // 2]
             if load == "idle" or (has_fallen and load == "spinning"):
                 found.add("still")
                 self.spinning |= {uuid} if load == "spinning" else set()

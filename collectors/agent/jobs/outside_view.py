@@ -184,6 +184,7 @@ class OutsideView:
         for key, job in jobs.items():
             if not job.is_asked:
                 job.is_asked = True
+                job.motion.sources.pop("ras", None)  # it is asked again
                 is_still = all(tree.t > job.motion.moved_t for tree in job.trees.values())
                 spinning = [n for n, uuid in job.gpu_of_rank.items() if uuid in job.motion.spinning]
                 arguments = (key, job, job.trees if is_still else {}, spinning)

@@ -16,7 +16,7 @@ from outrider.signals import ActivityPayload, StackLocation
 NODES_CHARS_MAX: Final = 60
 CHILDREN_SHOWN: Final = 2
 #: Sources whose lasting traffic may be that of a training.
-_OF_TRAINING: Final = frozenset({"sockets", "rdma", "nvlink", "power", "ras"})
+TRAINING_SOURCES: Final = frozenset({"sockets", "rdma", "nvlink", "power", "ras"})
 _STATES: Final = {"stopped": "stopped by a signal ", "blocked": "blocked ", "traced": "traced "}
 
 
@@ -84,7 +84,7 @@ class JobStacks:
         others = (rank for rank in ranks.values() if rank.place.activity not in WAITING)
         is_busy = any(rank.use in ("cpu", "unclear") for rank in others)
         if self.size > 1 and not activities.isdisjoint(WAITING):
-            return not is_busy or not _OF_TRAINING.isdisjoint(worked)
+            return not is_busy or not TRAINING_SOURCES.isdisjoint(worked)
         return not is_busy and ("power" in worked or "data" in activities)
 
     def sentence(self) -> str:
@@ -100,7 +100,13 @@ class JobStacks:
 
     def lines(self) -> list[str]:
         """Return the awaited ranks, the rarest places and the commonest, and the sources."""
+        said: dict[str, set[str]] = defaultdict(set)
+        for answer in self._answers.values():
+            for source, motion in answer.sources.items():
+                said[source].add(motion)
         lines = [f"The others wait for {self._who(self.awaited)}."] if self.awaited else []
+        if any("moving" in motions for motions in said.values()):
+            lines = ["The job has moved within the last seconds. Its ranks were here:"]
         groups = self.stall.groups(self.awaited)
         for ranks in groups:
             rank = self.stall.ranks[ranks[0]]
@@ -109,10 +115,6 @@ class JobStacks:
             lines += (f"    child: {child}" for child in self._children[ranks[0]][:CHILDREN_SHOWN])
         if left_out := len(self.stall.ranks) - sum(map(len, groups)):
             lines.append(f"{left_out} more in other places")
-        said: dict[str, set[str]] = defaultdict(set)
-        for answer in self._answers.values():
-            for source, motion in answer.sources.items():
-                said[source].add(motion)
         if said:  # sorted, `moving` comes first and `unknown` last
             lines.append(
                 "Signs: " + ", ".join(f"{name} {min(said[name])}" for name in sorted(said))

@@ -16,7 +16,7 @@ from detectors.core.rules.analysis.pauses import PauseBook, sites_of
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from outrider.catalogue.faults import MACHINE_CULPRITS, UNREPORTED_STALL
 from outrider.incidents import CopyRequest, Verdict, VoteDetails, confirmation, short_hash
-from outrider.parsers.dumps.job_stacks import JobStacks
+from outrider.parsers.dumps.job_stacks import TRAINING_SOURCES, JobStacks
 from outrider.parsers.dumps.stalls import WAITING, HangLimit, hang_limit
 from outrider.signals import ActivityPayload, Signal, Subject
 
@@ -198,9 +198,11 @@ class UnreportedStallRule(Rule):
         policy, stall = self.policy, stacks.stall
         selected = policy.selected_mode(state.name, state.user, state.owner)
         is_selected = selected is not None or state.name in policy.jobs
+        if state.job.launcher:  # it has the limits of `HangRule`
+            return HangLimit()
         if not (is_selected or stall.owner_seconds):
             return HangLimit(reason="no limit is set")
-        has_trained = bool(job.worked - {"files"})
+        has_trained = not TRAINING_SOURCES.isdisjoint(job.worked)
         limit = hang_limit(stall, stacks.size, job.stillness.start_t, is_training=has_trained)
         has_owners = stall.owner_seconds is not None
         if is_selected and chosen_limit(state, "train", policy, has_owners=has_owners):
@@ -251,6 +253,6 @@ class UnreportedStallRule(Rule):
 
 
 def _is_unreported(state: JobState) -> bool:
-    """Return whether a job runs, and neither the SDK nor a launcher speaks for it."""
+    """Return whether a job runs, and reports no progress."""
     is_over = state.ended or state.has_no_ranks or state.outcome is not None
-    return not (is_over or state.is_watched or state.job.launcher)
+    return not (is_over or state.is_watched)
