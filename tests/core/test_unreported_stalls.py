@@ -31,7 +31,7 @@ def test_a_stall_is_named_for_the_owner_alone_and_is_not_ended():
     assert incident.response == "watch"
     job.stall(600, {1: UPLOAD._replace(use="stopped")})
     assert not job.cluster.actions()
-    assert len({request.decision_id for request in job.cluster.copies()}) < 15
+    assert len({request.decision_id for request in job.cluster.copies()}) < 7
 
 
 def test_a_pause_that_has_ended_is_not_reported_again():
@@ -75,9 +75,9 @@ def test_stacks_that_change_are_no_stall():
 @pytest.mark.parametrize(
     ("policy", "answer", "use", "seconds"),
     [
-        ({}, {"hang_s": 150}, "idle", 150),
-        ({"jobs": {"j1": ScopeRule(hang_seconds=150.0)}}, {}, "idle", 150),
-        ({"selected_jobs": SELECTED}, {}, "stopped", 75),
+        ({}, {"hang_s": 160}, "idle", 160),
+        ({"jobs": {"j1": ScopeRule(hang_seconds=160.0)}}, {}, "idle", 160),
+        ({"selected_jobs": SELECTED}, {}, "stopped", 100),
         ({"selected_jobs": SELECTED}, {}, "idle", None),
         ({"selected_jobs": SELECTED}, {"hang_s": 0}, "stopped", None),
     ],

@@ -61,8 +61,11 @@ def read_stacks(
             # A wait for the device, as in `loss.item()`, has no frame.
             is_waiting = rank.rank in spinning and len(own) == 1 and activity in UNCLEAR
             places[pid] = ("gpu" if is_waiting else activity, frames)
-    parents = [pid for pid in places if places[pid][0] not in WAITING and pid in trees]
-    parents.sort(key=lambda pid: list(places.values()).count(places[pid]))
+    same: dict[_Place, list[int]] = defaultdict(list)
+    for pid, place in places.items():
+        if place[0] not in WAITING and pid in trees:
+            same[place].append(pid)
+    parents = [pids[0] for pids in sorted(same.values(), key=len)]  # one at each place
     children = [(pid, child) for pid in parents for child in trees[pid].io_bytes if child != pid]
     del children[CHILDREN_READ_MAX:]
     threads = read_threads((child for _, child in children), uid, CHILDREN_SECONDS)

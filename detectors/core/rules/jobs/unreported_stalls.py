@@ -23,8 +23,9 @@ from outrider.signals import ActivityPayload, Signal, Subject
 #: Time without movement until the first stacks, and until the owner is told, seconds.
 ASK_SECONDS: Final = 60.0
 REPORT_SECONDS: Final = 100.0
-#: Stacks are taken again after this part of the stall's age, and at least so many seconds.
-AGAIN_PART: Final = 0.3
+#: One more request, in case one of the first two has had no good answer, seconds.
+SPARE_SECONDS: Final = 140.0
+#: Stacks are taken again when a stall's age has doubled, and after at least so many seconds.
 AGAIN_SECONDS: Final = 15.0
 #: Time that the nodes have to answer, seconds.
 ANSWER_SECONDS: Final = 10.0
@@ -156,9 +157,9 @@ class UnreportedStallRule(Rule):
         """Ask for stacks if that is due; return when it is due next."""
         stillness = job.stillness
         start_t, asked_t = stillness.start_t, stillness.asked_t
-        marks = (start_t + REPORT_SECONDS, stillness.limit_t)
+        marks = (start_t + REPORT_SECONDS, start_t + SPARE_SECONDS, stillness.limit_t)
         due_t = min(
-            [asked_t + AGAIN_PART * (asked_t - start_t), *(t for t in marks if t > asked_t)]
+            [2 * asked_t - start_t, *(t for t in marks if t > asked_t)]
         )
         due_t = max(due_t, asked_t + AGAIN_SECONDS, start_t + ASK_SECONDS)
         if now < due_t:
