@@ -56,7 +56,7 @@ def why(job: str | None, config: Path | None, pid: int | None, part: bool) -> No
     if job and not part and (answers := _from_slurm(job)):
         _show(answers)
         return
-    jobs = _local_jobs(job, pid)
+    jobs = _local_jobs(job, pid, node)
     if not jobs and not part:
         what = f"process {pid}" if pid else f"job {job}" if job else "job"
         advice = "" if pid else "; name a process with --pid, or use a site's token"
@@ -77,13 +77,13 @@ def _show(answers: dict[str, ActivityPayload]) -> None:
         click.echo("Where the kernel lets only root read Python's stacks, use sudo or a site.")
 
 
-def _local_jobs(job: str | None, pid: int | None) -> dict[str, list[FoundRank]]:
+def _local_jobs(job: str | None, pid: int | None, node: str) -> dict[str, list[FoundRank]]:
     """Return the ranks on this machine that the caller may read, by their job's key."""
     if pid:
         uid = path.stat().st_uid if (path := Path(f"/proc/{pid}")).exists() else -1
         ranks = [FoundRank(f"process {pid}", program=pid, uid=uid)] if uid >= 0 else []
     else:
-        context = CollectorContext(node="", boot="", state_dir="", section=CollectorsSection())
+        context = CollectorContext(node=node, boot="", state_dir="", section=CollectorsSection())
         processes = Processes(context, CallTracker())
         outcome = processes.read(time.monotonic())
         processes.close()

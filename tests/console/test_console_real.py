@@ -788,6 +788,17 @@ def test_a_command_needs_a_reason_and_is_sent_once(operator: User, stage: Consol
 
 
 @pytest.mark.slow
+def test_a_jobs_stacks_are_shown_as_text(operator: User, stage: ConsoleSite) -> None:
+    fill(stage)
+    button = operator.go("#/job/llama").find("#why")
+    operator.browser.execute_script("""const real = window.fetch;
+      window.fetch = async (url, options) => url.endsWith("/v1/why")
+        ? Response.json({ lines: ["<b>upload</b>", options.body] }) : real(url, options);""")
+    button.click()
+    assert operator.find("#stacks").text == '<b>upload</b>\n{"job":"llama"}'
+
+
+@pytest.mark.slow
 def test_a_team_sees_only_the_buttons_that_it_may_use(chromium: Any, stage: ConsoleSite) -> None:
     fill(stage)
     of_job = {"fault": "job.loss_nan", "culprit": "app", "subject": {"job": "llama"}}

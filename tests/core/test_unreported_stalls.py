@@ -34,6 +34,12 @@ def test_a_stall_is_named_for_the_owner_alone_and_is_not_ended():
     assert len({request.decision_id for request in job.cluster.copies()}) < 7
 
 
+def test_a_stopped_rank_is_reported_after_the_first_answer():
+    job = job_of()
+    job.stall(65, {1: UPLOAD._replace(use="stopped")})
+    assert "rank 1 on n2, stopped by a signal" in job.cluster.changes("confirmed")[0].explanation
+
+
 def test_a_pause_that_has_ended_is_not_reported_again():
     job = job_of()
     for _ in range(2):

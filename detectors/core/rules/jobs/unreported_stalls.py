@@ -158,9 +158,7 @@ class UnreportedStallRule(Rule):
         stillness = job.stillness
         start_t, asked_t = stillness.start_t, stillness.asked_t
         marks = (start_t + REPORT_SECONDS, start_t + SPARE_SECONDS, stillness.limit_t)
-        due_t = min(
-            [2 * asked_t - start_t, *(t for t in marks if t > asked_t)]
-        )
+        due_t = min([2 * asked_t - start_t, *(t for t in marks if t > asked_t)])
         due_t = max(due_t, asked_t + AGAIN_SECONDS, start_t + ASK_SECONDS)
         if now < due_t:
             return due_t
@@ -176,22 +174,24 @@ class UnreportedStallRule(Rule):
         answers, stillness.answers, stillness.judge_t = stillness.answers, {}, inf
         stacks = JobStacks(answers, state.size, now)
         before, stillness.places = stillness.places, stacks.fixed_places()
+        is_first = before is None
         if before is None:
-            stillness.sites = sites_of(stacks.stall)
-            return
+            stillness.sites, before = sites_of(stacks.stall), {}
         if any(before.get(number, at) != at for number, at in stillness.places.items()):
             self._moved(state, job, now, now)
             return
         stillness.places |= before
         is_whole = len(answers) == len(state.node_ranks)
-        if not stacks.looks_like_training(job.worked):
+        # A stopped rank is no pause. JAX ends its job after 100 s, and does not say where it was.
+        is_stopped = bool(stacks.stall.stopped_ranks())
+        if (is_first and not is_stopped) or not stacks.looks_like_training(job.worked):
             return
         limit = self._limit(state, job, stacks) if is_whole else HangLimit()
         stillness.limit_t = stillness.start_t + limit.seconds
-        stillness.is_over |= limit.is_reached(stillness.start_t, now)
+        stillness.is_over |= not is_first and limit.is_reached(stillness.start_t, now)
         pause = self._pauses.like(state.run, sites_of(stacks.stall), 0)
         report_seconds = max(REPORT_SECONDS, PAUSE_FACTOR * pause.seconds if pause else 0.0)
-        if stillness.is_over or now >= stillness.start_t + report_seconds:
+        if stillness.is_over or is_stopped or now >= stillness.start_t + report_seconds:
             self._suspect(state, stillness, stacks, limit, now)
 
     def _limit(self, state: JobState, job: _Job, stacks: JobStacks) -> HangLimit:
