@@ -278,6 +278,7 @@ class SchedulerEvent:
         reason: in CamelCase.
         jobs: their keys; `owner_text`: one sentence for their owners, if something was done.
         private_text: replaces that where other users cannot read it.
+        user: who has run the code that this names; a process can claim any job's id.
     """
 
     id: str
@@ -288,6 +289,7 @@ class SchedulerEvent:
     jobs: Collection[str]
     owner_text: str = ""
     private_text: str = ""
+    user: int | None = None
 
 
 @runtime_checkable

@@ -89,6 +89,7 @@ class EventQueue:
                 is_warning=not is_over,
                 nodes=(),
                 jobs=set(jobs),
+                user=data.user,
                 owner_text=moved if is_over else _STALLED,
                 private_text="" if is_over else self._redactor.text(data.explanation or ""),
             )

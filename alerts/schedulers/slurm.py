@@ -265,7 +265,8 @@ class SlurmScheduler:
         for number in filter(None, numbers) if event.owner_text else ():
             with contextlib.suppress(SchedulerError):
                 job = await self._api.job(number)
-                if job.admin_comment == text and not event.private_text:
+                is_foreign = self._target.check_user and event.user not in (None, 0, job.user)
+                if is_foreign or (job.admin_comment == text and not event.private_text):
                     continue
                 is_ours = not job.admin_comment or job.admin_comment.startswith(_OWNER_PREFIX)
                 if is_ours and not await self._comment(job, text):

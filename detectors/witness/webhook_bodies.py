@@ -122,10 +122,18 @@ def resolved_row(
     return _notice(record, fence, wall, name, "resolved", "incident.resolved", after=after)
 
 
-def owner_row(record: IncidentRecord, fence: int, wall: float) -> OutboxRow:
+def owner_row(record: IncidentRecord, uid: int | None, fence: int, wall: float) -> OutboxRow:
     """Return the notice for a job's owner alone that it is stalled, or has moved again."""
     kind = TYPES["page"] if record.state in OPEN else "incident.resolved"
-    return _notice(record, fence, wall, f"{record.incident}.{kind}.owner", FOR_OWNER, kind)
+    return _notice(
+        record,
+        fence,
+        wall,
+        f"{record.incident}.{kind}.owner",
+        FOR_OWNER,
+        kind,
+        target={"user": uid},
+    )
 
 
 def alert_row(record: IncidentRecord, now: float, fence: int, wall: float) -> OutboxRow:
@@ -160,9 +168,12 @@ def _notice(
     action: str,
     kind: str,
     after: tuple[str, ...] = (),
+    target: JsonObject | None = None,
 ) -> OutboxRow:
     reason = _page_reason(record)
-    body = webhook_body(kind, {}, _summary(record), wall, fence=fence, dry_run=False, reason=reason)
+    body = webhook_body(
+        kind, target or {}, _summary(record), wall, fence=fence, dry_run=False, reason=reason
+    )
     return OutboxRow(
         id=name,
         decision_id=name,

@@ -141,9 +141,9 @@ class SlurmTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     #: Slurm's job ID for a job's name: `{ llm = 1234 }`. A job that is not listed is found by its
     #: name, or by its number if the name is one.
     jobs: dict[str, int] = {}
-    #: Restart a job only if its ranks run as the user who submitted it, or as root. Turn it off
-    #: where containers run as other users; users who share a node can then restart each other's
-    #: jobs.
+    #: Restart a job, or tell its owner of a stall, only if its ranks run as the user who submitted
+    #: it, or as root. Turn it off where containers run as other users; users who share a node can
+    #: then restart each other's jobs.
     check_user: bool = True
     #: Shared folder for the rank maps and host files that restarted jobs read.
     rank_map_dir: SitePath = "outrider-state/ranks"

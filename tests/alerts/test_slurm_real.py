@@ -5,6 +5,7 @@ The tests run on the installed Slurm, and on the one in the folder `OUTRIDER_TES
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 import re
 import shutil
@@ -754,6 +755,8 @@ async def test_a_requeue_keeps_the_log_and_the_owner_finds_the_cause(
             owner_text="GPU 0 of gpu0 has failed",
             private_text="GPU 0 of gpu0 has failed in upload",
         )
+        await scheduler.record(dataclasses.replace(event, user=54321))
+        assert "AdminComment=Outrider" not in slurm.scontrol("show", "job", str(job))
         await scheduler.record(event)
         await until(lambda: "Outrider: GPU 0 of gpu0 has failed in upload" in log.read_text())
         restart = order(

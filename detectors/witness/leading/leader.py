@@ -721,6 +721,7 @@ class Leader:
             now,
             self._clock.wall(),
             self._heartbeat_seconds,
+            self._engine.user_of,
         )
         for (incident, name), t in self._recovery_times.pop_all().items():
             writes.add_milestone(incident, name, t)

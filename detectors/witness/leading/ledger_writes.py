@@ -61,7 +61,7 @@ from outrider.incidents import (
 from outrider.incidents.alerts import FOR_OWNER
 from outrider.incidents.outage_text import SUBMIT_AGAIN, full_text
 from outrider.model.fleet import Job
-from outrider.model.job_keys import by_key, by_name, name_of
+from outrider.model.job_keys import JobUser, by_key, by_name, name_of
 from outrider.model.node_conditions import NodeChange
 from outrider.model.restart_phases import RestartPhases
 
@@ -74,6 +74,7 @@ class LedgerWrites:
         jobs: where the ranks of each job are.
         now: the ledger's clock, seconds; `wall`: seconds since 1970.
         heartbeat_seconds: interval of heartbeats.
+        user_of: returns the user who runs a job; None: that is not known.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class LedgerWrites:
         now: float,
         wall: float,
         heartbeat_seconds: float,
+        user_of: Callable[[str], JobUser | None] = lambda job: None,
     ) -> None:
         self._state = state
         self._jobs = jobs
@@ -105,6 +107,7 @@ class LedgerWrites:
         #: Spare -> incident that holds it. An amended recovery keeps the spares of the one before.
         self._owners = dict(state.claims)
         self._before = records
+        self._user_of = user_of
         #: Incident -> index of its last write in `incidents`.
         self._last_write: dict[str, int] = {}
         #: Incidents for which a page is due because a job is down.
@@ -264,7 +267,11 @@ class LedgerWrites:
         is_due = record.fault == UNREPORTED_STALL and record.state in CONFIRMED and mute is None
         if is_due and FOR_OWNER not in record.times:
             self._write(record.with_time(FOR_OWNER, self.now), "told", {"reason": "its owner"})
-            self.outbox.append(webhook_bodies.owner_row(record, self.fence, self._wall))
+            self._add_owner_row(record)
+
+    def _add_owner_row(self, record: IncidentRecord) -> None:
+        user = next(filter(None, map(self._user_of, record.details.job_keys or ())), JobUser())
+        self.outbox.append(webhook_bodies.owner_row(record, user.uid, self.fence, self._wall))
 
     def _notify_of(self, record: IncidentRecord, mute: Mute | None) -> None:
         """Queue an incident's first notice, or one more if a job is down for a new reason."""
@@ -365,7 +372,7 @@ class LedgerWrites:
         if change.event in ("confirmed", "resolved"):
             self._verdict(change)
         if change.event == "resolved" and FOR_OWNER in record.times and record.details.paused_s:
-            self.outbox.append(webhook_bodies.owner_row(record, self.fence, self._wall))
+            self._add_owner_row(record)
         if change.event == "refuted":
             self.orders += webhook_bodies.drop_orders(change.incident, self._unused_copies(change))
         if change.event == "resolved" and was_notified:
