@@ -62,7 +62,7 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, read_config, site_policy
 from outrider.config.witness import WitnessSection
 from outrider.incidents import ResultDetail
-from outrider.incidents.alerts import ALERT_CHANGED
+from outrider.incidents.alerts import ALERT_CHANGED, FOR_OWNER
 from outrider.metrics import METRICS
 from outrider.model.fleet import leaf_of
 from outrider.model.job_keys import job_key
@@ -678,6 +678,9 @@ class Deliverer:
     async def _fan_out(self, row: OutboxRow) -> None:
         """Replace an unaddressed row by one for each target that handles its type."""
         self._events.add(row)
+        if row.action == FOR_OWNER:
+            await self._mark_accepted(row, ResultDetail())
+            return
         names = self._targets(row)
         if not names:
             reason = f"no target handles {row.type}"

@@ -10,6 +10,7 @@ from detectors.ledger.protocol import SCHEDULERS, SNAPSHOT_TYPE, OrderTo, Outbox
 from outrider.base.json_types import JsonObject
 from outrider.base.rank_environment import start_environment
 from outrider.incidents import (
+    OPEN,
     Action,
     ActionName,
     CopyRequest,
@@ -20,7 +21,7 @@ from outrider.incidents import (
     RestartTarget,
     SnapshotTarget,
 )
-from outrider.incidents.alerts import ALERT_CHANGED
+from outrider.incidents.alerts import ALERT_CHANGED, FOR_OWNER
 from outrider.incidents.outage_text import full_text
 from outrider.model.fleet import Fleet, Job
 from outrider.model.job_keys import given_id, id_of, name_of
@@ -121,6 +122,20 @@ def resolved_row(
     return _notice(record, fence, wall, name, "resolved", "incident.resolved", after=after)
 
 
+def owner_row(record: IncidentRecord, uid: int | None, fence: int, wall: float) -> OutboxRow:
+    """Return the notice for a job's owner alone that it is stalled, or has moved again."""
+    kind = TYPES["page"] if record.state in OPEN else "incident.resolved"
+    return _notice(
+        record,
+        fence,
+        wall,
+        f"{record.incident}.{kind}.owner",
+        FOR_OWNER,
+        kind,
+        target={"user": uid},
+    )
+
+
 def alert_row(record: IncidentRecord, now: float, fence: int, wall: float) -> OutboxRow:
     """Return the notice for pagers that an alert has begun or ended. `now`: the ledger's clock."""
     is_over = all(alert.is_over for alert in record.alerts or ())
@@ -153,9 +168,12 @@ def _notice(
     action: str,
     kind: str,
     after: tuple[str, ...] = (),
+    target: JsonObject | None = None,
 ) -> OutboxRow:
     reason = _page_reason(record)
-    body = webhook_body(kind, {}, _summary(record), wall, fence=fence, dry_run=False, reason=reason)
+    body = webhook_body(
+        kind, target or {}, _summary(record), wall, fence=fence, dry_run=False, reason=reason
+    )
     return OutboxRow(
         id=name,
         decision_id=name,

@@ -4,6 +4,7 @@ import contextlib
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -21,7 +22,7 @@ _LIBRARY: Final = re.compile(
     r"(?:^|/)torch/|/outrider/(?:sdk|launcher)/|-packages/|/lib/python3|^<|(?<!\.py)$"
 )
 _COMMUNICATION: Final = re.compile(
-    r"/torch/(?:distributed|nn/parallel)/|/torch/_ops|/deepspeed/comm/"
+    r"/torch/(?:distributed|nn/parallel)/|/torch/_ops|/deepspeed/comm/|/multihost_utils"
 )
 #: DDP's all-reduce is awaited within the backward pass.
 _BACKWARD: Final = re.compile(r"(?:^|/)torch/autograd/")
@@ -72,7 +73,7 @@ def group_by_location(
                 activity = (
                     "collective" if awaits_work else activity.replace("collective", "unknown")
                 )
-        ranks[activity, _shown(frames)].append(rank)
+        ranks[activity, shown_frames(frames)].append(rank)
     return [
         StackLocation(ranks=tuple(group), activity=activity, frames=shown)
         for (activity, shown), group in ranks.items()
@@ -91,12 +92,25 @@ def activity_of(frames: list[Frame]) -> str:
     return activity
 
 
+def activity_by_libraries(frames: list[Frame]) -> str:
+    """Return `activity_of`, but a wait for peers or the GPU only within a library for that.
+
+    For a rank that cannot be asked whether an operation is pending: a name alone proves nothing.
+    """
+    activity = activity_of(frames)
+    inner = list(takewhile(is_library, frames))
+    if activity == "collective" and not any(_COMMUNICATION.search(at.file) for at in inner):
+        return "unknown"
+    return "unknown" if activity == "gpu" and not inner else activity
+
+
 def is_library(frame: Frame) -> bool:
     """Return whether a frame is outside the user's own code."""
     return _LIBRARY.search(frame.file) is not None
 
 
-def _shown(frames: list[tuple[Frame, int]]) -> tuple[str, ...]:
+def shown_frames(frames: list[tuple[Frame, int]]) -> tuple[str, ...]:
+    """Return the innermost frame, and the user's own that have led to it."""
     own = [(frame, line) for frame, line in frames[1:] if not is_library(frame)]
     return tuple(
         f"{frame.function} ({'/'.join(frame.file.split('/')[-2:])}:{line})"[:FRAME_CHARS_MAX]
