@@ -277,6 +277,8 @@ class SchedulerEvent:
     Attributes:
         reason: in CamelCase.
         jobs: their keys; `owner_text`: one sentence for their owners, if something was done.
+        private_text: replaces that where other users cannot read it.
+        user: who has run the code that this names; a process can claim any job's id.
     """
 
     id: str
@@ -286,6 +288,8 @@ class SchedulerEvent:
     nodes: Collection[str]
     jobs: Collection[str]
     owner_text: str = ""
+    private_text: str = ""
+    user: int | None = None
 
 
 @runtime_checkable
