@@ -12,4 +12,5 @@ plugins: [search, awesome-nav]
 markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
+  - sane_lists  # a numbered list keeps its numbers after a block of code
   - toc: {permalink: true}
