@@ -44,6 +44,7 @@ from outrider import __version__
 from outrider.base.errors import InputError
 from outrider.base.rank_environment import is_user_id
 from outrider.config.agent import AgentSection
+from outrider.config.collectors import CollectorsSection
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
@@ -143,7 +144,13 @@ class Agent:
             make_context(config, node, self.boot, self.folders.collectors),
             self._on_collector_signal,
         )
-        self.outside = OutsideView(self.loop, node, self.supervisor.states, self._send_with_user)
+        self.outside = OutsideView(
+            self.loop,
+            node,
+            self.supervisor.states,
+            self._send_with_user,
+            config.get(CollectorsSection).interval_seconds,
+        )
         self._found_ranks: list[FoundRank] = []
         self._witnesses_lost = 0
         self.supervisor.on_ranks = self._on_ranks_found

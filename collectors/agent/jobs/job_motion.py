@@ -62,13 +62,25 @@ class JobMotion:
             self.moved_t = now
 
     def add_counters(
-        self, source: str, counters: Mapping[str, int] | None, now: float, processes: int = 1
+        self,
+        source: str,
+        counters: Mapping[str, int] | None,
+        now: float,
+        processes: int = 1,
+        sample_seconds: float = 0.0,
     ) -> None:
-        """Add the byte counts of a source; None: it cannot be read."""
+        """Add the byte counts of a source; None: it cannot be read.
+
+        Args:
+            sample_seconds: how often the counts are renewed. In between, the last result holds.
+        """
         self._read_t = now
         before_t, before = self._counters.pop(source, (now, {}))
         motion: Motion = "unknown"
-        if counters is not None:
+        if counters == before and now - before_t < sample_seconds:
+            self._counters[source] = (before_t, before)
+            motion = self.sources[source]
+        elif counters is not None:
             self._counters[source] = (now, counters)
             moved = sum(abs(count - before.get(name, 0)) for name, count in counters.items())
             if now > before_t:

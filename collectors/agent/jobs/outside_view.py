@@ -29,8 +29,11 @@ from outrider.signals import ActivityPayload, Signal, reported_key
 lazy from collectors.agent.jobs import outside_stacks
 
 READ_SECONDS: Final = 10.0
-#: Counters of data that an RDMA port has sent -> their unit in bytes: InfiniBand and RoCE; EFA.
-_RDMA_COUNTERS: Final = {"port_xmit_data": 4, "send_bytes": 1, "rdma_write_bytes": 1}
+#: Counters of data that an RDMA port has moved -> their unit in bytes: InfiniBand and RoCE; EFA.
+_RDMA_COUNTERS: Final = {
+    "port_xmit_data": 4,
+    **dict.fromkeys(("send_bytes", "rdma_write_bytes", "rdma_read_bytes"), 1),
+}
 
 type _Counters = dict[str, dict[str, int] | None]
 
@@ -84,6 +87,7 @@ class OutsideView:
     Args:
         collectors: whose samples have the GPUs' and ports' readings.
         emit: called with each signal, as if it were a collector's.
+        sample_seconds: how often those collectors renew their counters.
     """
 
     def __init__(
@@ -92,11 +96,13 @@ class OutsideView:
         node: str,
         collectors: Mapping[str, CollectorState],
         emit: Callable[[Signal], Any],
+        sample_seconds: float,
     ) -> None:
         self._loop = loop
         self._node = node
         self._collectors = collectors
         self._emit = emit
+        self._sample_seconds = sample_seconds
         self._jobs: dict[str, _Job] = {}
         self._is_alone = False
         self._is_reading = False
@@ -166,14 +172,18 @@ class OutsideView:
                 if uuid := labels.get("uuid"):
                     gpus[uuid][sample.name.removeprefix("outrider_gpu_")] = sample.value
                 elif unit := _RDMA_COUNTERS.get(labels.get("counter", "")):
-                    rdma[str(labels.values())] = unit * int(sample.value)
+                    key = "/".join(labels[part] for part in ("nic", "port", "counter"))
+                    rdma[key] = unit * int(sample.value)
         for job, counters in found:
+            processes = sum(len(rank.processes) for rank in job.ranks)
             for source, values in counters.items():
-                processes = sum(len(rank.processes) for rank in job.ranks)
                 job.motion.add_counters(source, values, now, processes)
-            _add_gpus(job.motion, {uuid: gpus[uuid] for uuid in job.gpus}, now)
+            _add_gpus(
+                job.motion, {uuid: gpus[uuid] for uuid in job.gpus}, now, self._sample_seconds
+            )
             # The traffic of a port that jobs share is nobody's.
-            job.motion.add_counters("rdma", rdma if rdma and self._is_alone else None, now)
+            own = rdma if rdma and self._is_alone else None
+            job.motion.add_counters("rdma", own, now, sample_seconds=self._sample_seconds)
         for key, job in self._jobs.items():
             if self._changes.is_due(key, job.motion.verdict(now), now):
                 self._send(key, job, ActivityPayload())
@@ -232,7 +242,9 @@ class OutsideView:
         return self._loop.clock.monotonic()
 
 
-def _add_gpus(motion: JobMotion, gpus: Mapping[str, Mapping[str, float]], now: float) -> None:
+def _add_gpus(
+    motion: JobMotion, gpus: Mapping[str, Mapping[str, float]], now: float, sample_seconds: float
+) -> None:
     """Add the samples of a job's GPUs, by UUID and metric."""
     power = {
         uuid: GpuPower(
@@ -244,4 +256,4 @@ def _add_gpus(motion: JobMotion, gpus: Mapping[str, Mapping[str, float]], now: f
     motion.add_power(power, now)
     name = "nvlink_sent_bytes_total"
     sent = {uuid: int(of[name]) for uuid, of in gpus.items() if name in of}
-    motion.add_counters("nvlink", sent or None, now)
+    motion.add_counters("nvlink", sent or None, now, sample_seconds=sample_seconds)
