@@ -97,6 +97,18 @@ def test_a_stall_is_ended_only_on_request(policy, answer, use, seconds):
     assert len(restarts(job)) == (seconds is not None)
 
 
+@pytest.mark.parametrize("use", ["stopped", "traced"])
+def test_the_time_in_which_a_job_is_held_counts_towards_no_limit(use):
+    job = job_of()
+    held = dict.fromkeys(range(4), WAIT._replace(use=use)) | {1: UPLOAD._replace(use=use)}
+    job.stall(110, {1: UPLOAD}, hang_s=300)
+    job.stall(300, held, hang_s=300)
+    job.stall(200, {1: UPLOAD}, hang_s=300)
+    assert not restarts(job)
+    job.stall(120, {1: UPLOAD}, hang_s=300)
+    assert len(restarts(job)) == 1
+
+
 def test_a_job_is_not_ended_while_a_node_gives_no_answer():
     job = job_of()
     job.stall(200, {1: UPLOAD}, {3: None}, hang_s=60)

@@ -57,6 +57,13 @@ class JobStacks:
         awaited = self.stall.awaited_ranks(self.size)
         self.awaited = awaited if len(awaited) < self.size else []
 
+    @property
+    def is_held(self) -> bool:
+        """Whether someone holds the job: it is suspended, or a rank is in a debugger."""
+        ranks = self.stall.ranks.values()
+        is_debugged = any(at.use == "traced" or at.place.activity == "debugger" for at in ranks)
+        return is_debugged or {rank.use for rank in ranks} == {"stopped"}
+
     def fixed_places(self) -> dict[int, tuple[str, ...]]:
         """Return the Python stacks that stay the same in a hang. An awaited rank may loop."""
         awaited = set(self.awaited)
@@ -74,10 +81,9 @@ class JobStacks:
         """
         ranks = self.stall.ranks
         activities = {rank.place.activity for rank in ranks.values()}
-        uses = {rank.use for rank in ranks.values()}
-        if not ranks or uses == {"stopped"} or "traced" in uses or "debugger" in activities:
+        if not ranks:
             return False
-        if "stopped" in uses:
+        if any(rank.use == "stopped" for rank in ranks.values()):
             return True
         if ranks[min(ranks)].place.activity == "requests":  # a server's workers wait for its first
             return False

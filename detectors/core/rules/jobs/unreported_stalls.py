@@ -173,6 +173,9 @@ class UnreportedStallRule(Rule):
         stillness = job.stillness
         answers, stillness.answers, stillness.judge_t = stillness.answers, {}, inf
         stacks = JobStacks(answers, state.size, now)
+        if stacks.is_held:  # that time counts towards no limit, and is not learnt as a pause
+            stillness.start_t = now
+            return
         before, stillness.places = stillness.places, stacks.fixed_places()
         is_first = before is None
         if before is None:
