@@ -49,8 +49,9 @@ def why(job: str | None, config: Path | None, pid: int | None, part: bool) -> No
         raise click.UsageError("give JOB or --pid, not both")
     if job and config and not part:
         client = Client(read_config(config), WAIT_SECONDS)
+        task = _in_slurm(job) if "_" in job else None  # a site has an array's task by its number
         with contextlib.suppress(InputError):  # most owners can read no token
-            click.echo("\n".join(client.ask("/v1/why", {"job": job})["lines"]))
+            click.echo("\n".join(client.ask("/v1/why", {"job": task[0] if task else job})["lines"]))
             return
     node = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
     if job and not part and (answers := _from_slurm(job)):
@@ -90,7 +91,7 @@ def _local_jobs(job: str | None, pid: int | None, node: str) -> dict[str, list[F
         ranks = outcome.ranks if isinstance(outcome, Readings) else []
     jobs = defaultdict(list)
     for rank in ranks:
-        is_meant = job in (None, name_of(rank.job), job_id_of(id_of(rank.job)))
+        is_meant = not job or job in (name_of(rank.job), job_id_of(id_of(rank.job)))
         if is_meant and rank.program != os.getpid() and os.geteuid() in (0, rank.uid):
             jobs[rank.job].append(rank)
     return jobs
@@ -112,40 +113,52 @@ def _read(ranks: list[FoundRank]) -> ActivityPayload:
     return payload
 
 
-def _from_slurm(job: str) -> dict[str, ActivityPayload]:
-    """Read a Slurm job in a step of its own, which only its owner may start; empty: it is none."""
-    if not (job.replace("_", "").isdecimal() and shutil.which("squeue")):
-        return {}
-    # The variables of another allocation would shape the step, and agents take no process without
-    # those of a rank for one.
+def _slurm(*command: str) -> subprocess.CompletedProcess[str]:
+    """Run a command of Slurm without the variables of another allocation, which shape a step."""
     environment = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith("SLURM_") or name == "SLURM_CONF"
     }
-    unset = [f"--unset={name}" for name in sorted(RANK_VARIABLES)]
+    try:
+        return subprocess.run(
+            command,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_SECONDS,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise OutriderError(f"{command[0]} gives no answer") from error
 
-    def run(*command: str) -> subprocess.CompletedProcess[str]:
-        try:
-            return subprocess.run(
-                command,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                text=True,
-                timeout=WAIT_SECONDS,
-                check=False,
-            )
-        except (OSError, subprocess.TimeoutExpired) as error:
-            raise OutriderError(f"{command[0]} gives no answer about job {job}") from error
 
-    listed = run("squeue", "-h", "-t", "running", "-j", job, "-o", "%A %D").stdout.split()
-    if len(listed) != 2:
+def _in_slurm(job: str) -> tuple[str, str] | None:
+    """Return a job's own number and its count of nodes. Raise OutriderError if it does not run."""
+    if not (job.replace("_", "").isdecimal() and shutil.which("squeue")):
+        return None
+    listed = _slurm("squeue", "-h", "-j", job, "-o", "%i %A %D %T").stdout.split()
+    if len(listed) > 4 and "_" in listed[0]:
+        raise OutriderError(f"job {job} is an array; name one of its tasks, as {job}_INDEX")
+    if len(listed) != 4:
+        return None
+    _, number, nodes, state = listed
+    if state != "RUNNING":
+        raise OutriderError(f"job {job} does not run: it is {state.lower()}")
+    return number, nodes
+
+
+def _from_slurm(job: str) -> dict[str, ActivityPayload]:
+    """Read a Slurm job in a step of its own, which only its owner may start; empty: it is none."""
+    if (found := _in_slurm(job)) is None:
         return {}
-    number, nodes = listed
+    number, nodes = found
+    # Agents take no process without the variables of a rank for one.
+    unset = [f"--unset={name}" for name in sorted(RANK_VARIABLES)]
     step = (f"--jobid={number}", "--overlap", f"-N{nodes}", f"-n{nodes}", "--ntasks-per-node=1")
     own = (sys.executable, "-P", "-m", "outrider.cli.shell", "why", "--part", number)
-    done = run("srun", *step, "--gres=none", "--mpi=none", "--chdir=/", "env", *unset, *own)
+    done = _slurm("srun", *step, "--gres=none", "--mpi=none", "--chdir=/", "env", *unset, *own)
     answers: dict[str, ActivityPayload] = {}
     for line in done.stdout.splitlines():
         if line.startswith('{"'):

@@ -142,6 +142,12 @@ def test_a_server_waits_for_requests(monkeypatch):
             server.kill()
 
 
+def test_a_process_that_ends_while_it_is_read_is_named_so():
+    with subprocess.Popen(["true"]) as process:
+        rank = FoundRank("j@1", 0, process.pid, uid=os.getuid())
+    assert stacks_of(rank).places[0].frames == ("a process that has ended",)
+
+
 @pytest.mark.real
 def test_another_users_process_gets_only_what_the_kernel_shows(blocked):
     (place,) = stacks_of(FoundRank("j@1", 3, blocked.program, uid=blocked.uid + 1)).places

@@ -15,6 +15,7 @@ from collectors.runtime.pidfd import process_state
 from collectors.runtime.py_spy import Frames, read_threads
 from collectors.runtime.types import FoundRank
 from outrider.base.rank_environment import WORLD_MAX
+from outrider.parsers.dumps.job_stacks import CHILDREN_SHOWN
 from outrider.parsers.dumps.stack_locations import activity_by_libraries, is_library, shown_frames
 from outrider.parsers.dumps.stalls import UNCLEAR, WAITING
 from outrider.signals import ActivityPayload, StackLocation
@@ -22,9 +23,8 @@ from outrider.signals import ActivityPayload, StackLocation
 #: Time for the stacks of a node's ranks, and for those of their children, seconds.
 RANKS_SECONDS: Final = 4.0
 CHILDREN_SECONDS: Final = 2.0
-#: Children that are read on one node, and that are named for one rank.
+#: Children that are read on one node.
 CHILDREN_READ_MAX: Final = 32
-CHILDREN_SHOWN: Final = 2
 #: Where servers, notebooks and prompts wait: `FILE:FUNCTION`.
 _SERVES: Final = re.compile(
     r":(?:serve_forever|run_forever|wait_for_termination)$|/socket\.py:accept$|/asyncio/runners"
@@ -110,9 +110,11 @@ def _place(pid: int, threads: list[Frames]) -> _Place:
     channel = (read_text(f"/proc/{pid}/wchan") or "").strip("0")
     frames = _own_thread(threads) or (threads[0] if threads else [])
     if not frames:
+        if (state := process_state(pid)) in ("", "Z", "X"):
+            return "unknown", ("a process that has ended",)
         name = _printable(read_text(f"/proc/{pid}/comm") or "?")
         where = f"kernel: {channel[:60]}, " if channel else ""
-        return "unknown", (f"{name} ({where}state {process_state(pid)})",)
+        return "unknown", (f"{name} ({where}state {state})",)
     activity = activity_by_libraries([frame for frame, _ in frames])
     is_handed_work = frames[0][0].file.endswith(("/threading.py", "/queue.py", "/queues.py"))
     loops = threads if is_handed_work else [frames]
