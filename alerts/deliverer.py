@@ -338,7 +338,7 @@ class Deliverer:
         self.launchers = LauncherRestarts(self.ledger, check=self.settings.spare_check)
         schedulers = [each.scheduler for each in self.senders if isinstance(each, SchedulerSender)]
         recorders: list[EventRecorder] = [
-            each for each in schedulers if isinstance(each, EventRecorder) and each.records_events
+            each for each in schedulers if isinstance(each, EventRecorder)
         ]
         self._events = EventQueue(self.ledger, recorders, Redactor(self.settings.redact))
         work = NodeWork(schedulers)

@@ -276,6 +276,7 @@ class SchedulerEvent:
 
     Attributes:
         reason: in CamelCase.
+        text: for operators; empty: it is only for the jobs' owners.
         jobs: their keys; `owner_text`: one sentence for their owners, if something was done.
         private_text: replaces that where other users cannot read it.
         user: who has run the code that this names; a process can claim any job's id.
@@ -295,8 +296,6 @@ class SchedulerEvent:
 @runtime_checkable
 class EventRecorder(Protocol):
     """A scheduler that shows events to its users. This is optional."""
-
-    records_events: bool
 
     async def record(self, event: SchedulerEvent) -> None: ...
 

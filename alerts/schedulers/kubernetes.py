@@ -114,7 +114,6 @@ class KubernetesScheduler(KubeNodes):
 
     def __init__(self, target: KubernetesTarget, api: KubeApi | None = None) -> None:
         self.name = target.name
-        self.records_events = target.events
         self._target = target
         super().__init__(api or KubeApi(target), no_execute=target.no_execute)
         self._owners = Owners(self._api)
@@ -175,6 +174,8 @@ class KubernetesScheduler(KubeNodes):
         return work
 
     async def record(self, event: SchedulerEvent) -> None:
+        if event.text and not self._target.events:
+            return
         jobs = (self._jobs.known(name_of(key), id_of(key)) for key in event.jobs)
         told = {job.uid: job for job in jobs if job}
         for about in map(node_object, event.nodes):

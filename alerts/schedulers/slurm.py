@@ -145,7 +145,6 @@ class SlurmScheduler:
         polls: SlurmApi | None = None,
     ) -> None:
         self.name = target.name
-        self.records_events = True
         self._target = target
         self._api = api
         self._polls = polls or api

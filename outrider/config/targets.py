@@ -194,7 +194,8 @@ class KubernetesTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     #: tolerate it, in place of `NoSchedule`.
     no_execute: bool = False
     #: Whether to write incidents and actions as Events on their nodes, and on their jobs in
-    #: `namespaces`. The chart turns this on where it gives the rights to write.
+    #: `namespaces`. The chart turns this on where it gives the rights to write. The notice of a
+    #: stall to its job's owner is written in any case, unless the site sends no notices.
     events: bool = False
     #: Whether to write attempt, fence and rank map of the next attempt into the ConfigMap
     #: `outrider-ranks-JOB` before a restart.

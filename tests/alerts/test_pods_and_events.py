@@ -39,8 +39,11 @@ async def test_an_alert_names_the_pods_that_keep_a_node_busy(start_kube, metadat
     assert words in page.body and ("No job waits" in page.body) == is_empty
 
 
-async def test_notices_and_actions_are_events_on_node_and_job(start_kube, leader):
-    kube, _, scheduler = await start_kube(events=True)
+@pytest.mark.parametrize(
+    "others", [["Drain a", "Drain n2", "FaultConfirmed n2", "ReleaseFailed gone"], []]
+)
+async def test_a_stall_is_always_an_event_and_the_rest_on_request(start_kube, leader, others):
+    kube, _, scheduler = await start_kube(events=bool(others))
     scheduler.remember("a", "u", JobObject("batch/v1", "Job", "default", "a", "u"))
     await scheduler.close()
     settings = AlertsConfig(poll_seconds=0.01)
@@ -52,6 +55,7 @@ async def test_notices_and_actions_are_events_on_node_and_job(start_kube, leader
         "page": row("a", "incident.confirmed", subject={"node": "n2"}),
         "drain": row("b", "node.drain.requested", node="n2", job_keys=["a@u"]),
         "release": row("c", "node.release.requested", node="gone"),
+        "owner": row("d", "incident.confirmed", job_keys=["a@u"]),
     }
     await leader.put(*(replace(each, action=action) for action, each in rows.items()))
 
@@ -59,10 +63,10 @@ async def test_notices_and_actions_are_events_on_node_and_job(start_kube, leader
         bodies = (body for _, path, body in kube.requests if path.endswith("/events") and body)
         return sorted(f"{body['reason']} {body['involvedObject']['name']}" for body in bodies)
 
-    await until(lambda: len(events()) >= 4)
+    await until(lambda: len(events()) > len(others))
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
-    assert events() == ["Drain a", "Drain n2", "FaultConfirmed n2", "ReleaseFailed gone"]
+    assert events() == sorted([*others, "JobStalled a"])
 
 
 @pytest.mark.parametrize(("node", "is_told"), [("n2", True), ("n9", False)])

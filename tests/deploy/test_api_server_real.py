@@ -22,7 +22,7 @@ import yaml
 from support.idle_program import machines, sleeping_job
 
 from alerts.registry import make_senders
-from alerts.schedulers.base import SchedulerError
+from alerts.schedulers.base import SchedulerError, SchedulerEvent
 from alerts.schedulers.kube_api import KubeApi
 from alerts.schedulers.kube_objects import Owner
 from alerts.schedulers.kube_pods import JobPods
@@ -150,6 +150,29 @@ async def test_a_default_installation_reads_the_reports_of_other_tools(cluster: 
         ("n1", "condition Own: ErrorCode:7", True),
         ("n2", "event GpuThermalWatch: hot", False),
     ]
+
+
+async def test_a_default_installation_tells_the_owner_of_a_stalled_job(cluster: ApiServer) -> None:
+    template = {"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "a"}]}}
+    metadata = {"name": "llm", "namespace": "training"}
+    cluster.create("Job", "", apiVersion="batch/v1", metadata=metadata, spec={"template": template})
+    uid = cluster.shell("kubectl -n training get job llm -o jsonpath={.metadata.uid}")
+    owner = {"apiVersion": "batch/v1", "kind": "Job", "name": "llm", "uid": uid, "controller": True}
+    cluster.create("Pod", "", metadata=metadata | {"ownerReferences": [owner]}, **template)
+    target = msgspec.structs.replace(cluster.target, namespaces=("training",))
+    scheduler = KubernetesScheduler(target)
+    await scheduler.open()
+    try:
+        await scheduler.locate("llm", uid, "training")
+        about = {"id": "a", "is_warning": True, "jobs": [f"llm@{uid}"]}
+        await scheduler.record(SchedulerEvent(reason="Drain", text="a", nodes=["n1"], **about))
+        await scheduler.record(
+            SchedulerEvent(reason="JobStalled", text="", private_text="in f", nodes=[], **about)
+        )
+    finally:
+        await scheduler.close()
+    assert cluster.shell("kubectl -n training get events -o jsonpath={..message}") == "in f"
+    cluster.shell("kubectl -n training delete job,pod llm")
 
 
 @pytest.fixture(scope="module")

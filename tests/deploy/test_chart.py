@@ -227,11 +227,28 @@ def test_chart_grants_the_rights_of_the_plain_manifests() -> None:
         ({"format": 1}, {}, False),
     ],
 )
-def test_a_site_that_only_observes_can_only_read(site, more, writes) -> None:
+def test_a_site_that_only_observes_can_change_nothing(site, more, writes) -> None:
     jobs = {"namespaces": ["training"], "otherKinds": [{"group": "a", "resource": "b"}]}
     objects = render({"site": site, "jobs": jobs, "repairs": {"enabled": True}} | more)
     verbs = {verb for role in objects for rule in role.get("rules", ()) for verb in rule["verbs"]}
-    assert bool(verbs - {"get", "list", "watch"}) == writes == ("types =" not in settings(objects))
+    may_change = bool(verbs - {"get", "list", "watch", "create"})
+    assert may_change == writes == ("types =" not in settings(objects))
+
+
+@pytest.mark.parametrize(
+    "values",
+    [{}, {"site": {"notify": False}}, {"config": "[site]\nnotify = false"}],
+)
+def test_a_site_that_observes_may_write_only_the_events_that_tell_owners(values) -> None:
+    objects = render({"jobs": {"namespaces": ["training"], "readAllNamespaces": True}} | values)
+    writing = [
+        (role["metadata"].get("namespace"), rule)
+        for role in objects
+        for rule in role.get("rules", ())
+        if set(rule["verbs"]) - {"get", "list", "watch"}
+    ]
+    events = {"apiGroups": [""], "resources": ["events"], "verbs": ["create"]}
+    assert writing == ([] if values else [("training", events)])
 
 
 def test_every_setting_of_the_scheduler_is_a_value() -> None:

@@ -5,7 +5,8 @@ site:
   name: cluster
   # observe: record faults; advise: act after an approval; act: restart jobs within the limits.
   mode: observe
-  # Whether alerts are sent in mode observe too.
+  # Whether alerts are sent in mode observe too, and owners in `jobs.namespaces` get an Event when
+  # their job is stalled.
   notify: true
 
 images:

@@ -110,6 +110,12 @@ rules:
   - apiGroups: ["", "batch", "batch.volcano.sh", "jobset.x-k8s.io", "kubeflow.org", "trainer.kubeflow.org", "kueue.x-k8s.io"]
     resources: ["pods", "events", "jobs", "jobsets", "pytorchjobs", "trainjobs", "workloads"]
     verbs: ["get", "list", "watch"]
+  {{- if and $.Values.site.notify (not (regexMatch `(?m)^[ \t]*notify\s*=\s*false` $.Values.config)) }}
+  # An Event tells a job's owner that it is stalled.
+  - apiGroups: [""]
+    resources: ["events"]
+    verbs: ["create"]
+  {{- end }}
   {{- else }}
   - apiGroups: [""]
     resources: ["pods"]
