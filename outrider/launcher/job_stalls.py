@@ -13,12 +13,46 @@ from outrider.parsers.dumps.stalls import (
 )
 from outrider.signals import StacksPayload
 
-#: A stall is logged once it is this many times as long as the longest one that has ended.
+#: A stall is logged once it is this many times as long as a step, and as the pauses at its stacks.
 PAUSE_FACTOR: Final = 4.0
+#: Stacks whose pauses are remembered. The one seen longest ago goes first.
+PAUSE_SITES_MAX: Final = 1024
 #: Nodes date the same step this far apart, seconds.
 SAME_STEP_SECONDS: Final = 5.0
+#: A stall that begins this soon after another had no quick steps before it, seconds.
+NEXT_STALL_SECONDS: Final = 1.0
 #: A site that restarts jobs judges by the same rule, and gets this long to be first, seconds.
 SITE_LEAD_SECONDS: Final = 15.0
+
+
+class _Pauses:
+    """The stalls that have ended by themselves."""
+
+    def __init__(self) -> None:
+        #: The longest at each stack; under the empty text, of those in which all ranks waited.
+        self._seconds: dict[str, float] = {}
+        self._end_t = -inf
+        self._last_seconds = 0.0
+        #: The shorter of the last two, if no quick step came between them.
+        self._step_seconds = 0.0
+
+    def add(self, stall: Stall, end_t: float) -> None:
+        """Note a stall that a step has ended."""
+        seconds = end_t - stall.progress_t
+        self._step_seconds = min(seconds, self._last_seconds) * self._is_next(stall)
+        self._end_t, self._last_seconds = end_t, seconds
+        for site in stall.sites or ("",):
+            self._seconds[site] = max(seconds, self._seconds.pop(site, 0.0))
+        for site in list(self._seconds)[:-PAUSE_SITES_MAX]:
+            del self._seconds[site]
+
+    def expected_seconds(self, stall: Stall) -> float:
+        """Return how long stalls like this one have lasted."""
+        like = (self._seconds.get(site, 0.0) for site in stall.sites or ("",))
+        return max(self._step_seconds * self._is_next(stall), *like)
+
+    def _is_next(self, stall: Stall) -> bool:
+        return stall.progress_t <= self._end_t + NEXT_STALL_SECONDS
 
 
 class JobStalls:
@@ -41,7 +75,7 @@ class JobStalls:
         self._has_stepped = False
         self._heard_t = -inf
         self._is_news = False
-        self._longest_seconds = 0.0
+        self._pauses = _Pauses()
         self._is_logged = self.is_left_running = False
         self._limit = HangLimit()
         self._reached_t = inf
@@ -58,8 +92,8 @@ class JobStalls:
     def on_step(self, step_t: float) -> None:
         """Note the time of a node's last step, which may end the stall."""
         if step_t > self._step_t + SAME_STEP_SECONDS * bool(self._stall and self._has_stepped):
-            if self._has_stepped:
-                self._longest_seconds = max(self._longest_seconds, step_t - self._step_t)
+            if self._stall and self._has_stepped:
+                self._pauses.add(self._stall, step_t)
             answers = self._lagging.ranks.items()
             fresh = {number: rank for number, rank in answers if step_t < rank.t + FRESH_SECONDS}
             is_left_running = self.is_left_running and bool(fresh)
@@ -105,7 +139,7 @@ class JobStalls:
                 stall, size, stall.progress_t, is_training=is_training, is_awake=True
             )
             is_long = now - stall.progress_t >= max(
-                PROOF_SECONDS, PAUSE_FACTOR * self._longest_seconds
+                PROOF_SECONDS, PAUSE_FACTOR * self._pauses.expected_seconds(stall)
             )
             site_reports = site_acts and self._has_stepped  # before that it may expect no steps
             is_working = stall.is_working(now, is_first_step=not self._has_stepped)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import signal
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,6 +24,7 @@ ANSWER_SECONDS: Final = 1.5
 SIGNAL_SECONDS: Final = 0.5
 LINES_MAX: Final = 110
 _USES: Final = {"T": "stopped", "t": "traced"}
+_STATUS: Final = re.compile(rb"^State:\s+(\w)|^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE)
 
 
 class RankStacks:
@@ -37,6 +39,8 @@ class RankStacks:
         self._server: asyncio.Server | None = None
         #: By process: its connection, and what it has sent since the last request.
         self._ranks: dict[int, tuple[asyncio.StreamWriter, list[str]]] = {}
+        #: By process that the last sample found stopped: how often it had left its CPU.
+        self._switches: dict[int, bytes] = {}
 
     async def open(self) -> None:
         """Listen for ranks."""
@@ -66,9 +70,14 @@ class RankStacks:
             writer.write(encode(StackRequest()))
         await asyncio.sleep(ANSWER_SECONDS)
         uses: dict[str, list[int]] = {}
+        before, self._switches = self._switches, {}
         for rank, pid in pids.items():
             with contextlib.suppress(OSError):
-                state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1].decode()
+                state, switches = _read_status(pid)
+                if state == "T":
+                    self._switches[pid] = switches
+                    if before.get(pid, switches) != switches:
+                        continue  # it has run in between, as under `cpulimit`
                 if state in _USES:
                     uses.setdefault(_USES[state], []).append(rank)
                 elif rank in asked and not asked[rank][1]:
@@ -78,3 +87,9 @@ class RankStacks:
         stacks = {rank: asked[rank][1] if rank in asked else [] for rank in pids}
         stacks = {rank: [redact(line, secrets) for line in stacks[rank]] for rank in stacks}
         return msgspec.convert(stacks_data(stacks) | {"uses": uses}, StacksPayload)
+
+
+def _read_status(pid: int) -> tuple[str, bytes]:
+    """Return a process's state, and a count that changes each time it is stopped or sleeps."""
+    found = _STATUS.findall(Path(f"/proc/{pid}/status").read_bytes())
+    return found[0][0].decode(), found[-1][1]

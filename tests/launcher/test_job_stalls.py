@@ -1,15 +1,22 @@
 """The launchers end a stalled job on proof or at a limit, and only if they will restart it."""
 
+import asyncio
 import json
+import os
+import re
+import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import msgspec
 import pytest
 
 from outrider.base.errors import InputError
 from outrider.base.rank_environment import HANG_TIMEOUT, hang_timeout
+from outrider.launcher import rank_stacks
 from outrider.launcher.checkpoint_use import CheckpointEvidence
+from outrider.launcher.job_stalls import JobStalls
 from outrider.launcher.messages import Checkpoints, Ping
 from outrider.parsers.dumps.stack_locations import stacks_data
 from outrider.parsers.dumps.stalls import Stall, hang_limit
@@ -86,6 +93,50 @@ def test_a_hang_in_the_first_step_is_named_and_a_slow_start_is_not(in_step, monk
         }
         job.send(node, Ping(stacks=(1, msgspec.convert(stacks_data(stacks), StacksPayload))))
     assert ("the others wait for rank 0" in " ".join(job.coordinator.log)) == in_step
+
+
+@pytest.mark.parametrize(
+    ("quick_steps", "lines", "logged"),
+    [(2, [5, 5, 6, 5, 7], [5, 6, 7]), (0, [5, 6, 7, 8], [5, 6])],
+    ids=["pauses", "slow steps"],
+)
+def test_a_pause_delays_only_the_report_of_stalls_like_it(quick_steps, lines, logged):
+    log = []
+    stalls = JobStalls(None, log.append)
+    now = 1
+    for line in lines:
+        for step_t in range(now, now + quick_steps + 1):
+            stalls.on_step(step_t)
+        now += quick_steps + 40
+        stacks = {0: [f'  File "/job/train.py", line {line} in work'], 1: [WAITS]}
+        stalls.add(msgspec.convert(stacks_data(stacks), StacksPayload), range(2), now - 8)
+        assert stalls.reached_limit(2, now - 8, site_acts=False) is None
+    assert [int(re.findall(r"train.py:(\d+)", text)[0]) for text in log] == logged
+
+
+def test_a_rank_that_has_run_between_two_stops_is_not_stopped(monkeypatch):
+    monkeypatch.setattr(rank_stacks, "ANSWER_SECONDS", 0)
+    monkeypatch.setattr(rank_stacks, "SIGNAL_SECONDS", 0)
+    stacks = rank_stacks.RankStacks()
+
+    def is_stopped():
+        return "stopped" in asyncio.run(stacks.sample({0: rank.pid})).uses
+
+    def await_stop():
+        os.waitpid(rank.pid, os.WUNTRACED)
+        while Path(f"/proc/{rank.pid}/syscall").read_text() == "running\n":
+            pass  # its parent is told before it leaves the CPU
+
+    with subprocess.Popen(["sh", "-c", "while :; do kill -STOP $$; done"]) as rank:
+        try:
+            await_stop()
+            assert is_stopped() and is_stopped()
+            os.kill(rank.pid, signal.SIGCONT)
+            await_stop()
+            assert not is_stopped()
+            assert is_stopped()
+        finally:
+            rank.kill()
 
 
 def transfer(source, target, op="recv"):
@@ -225,3 +276,33 @@ def test_a_thread_of_the_script_may_still_make_a_missing_call():
     script += "begun = threading.Event(); threading.Thread(target=wait, daemon=True).start()\n"
     script += "begun.wait(); print(_has_own_threads(threading.get_ident()))"
     assert subprocess.check_output([sys.executable, "-c", script]).split() == [b"False", b"True"]
+
+
+SCHEDULES = """
+import asyncio, functools, sys, threading, time
+from outrider.sdk.watch.rank_waits import _has_own_threads
+exec(compile("def call(): pass\\nasync def task(): await asyncio.sleep(99)", "train.py", "exec"))
+
+def show():
+    print(_has_own_threads(threading.get_ident()))
+
+for function in (time.time, functools.partial(call)):
+    timer = threading.Timer(99, function)
+    timer.start()
+    while not timer.finished._cond._waiters:
+        time.sleep(0.01)
+    show()
+    timer.cancel()
+    timer.join()
+loop = asyncio.new_event_loop()
+threading.Thread(target=loop.run_forever, daemon=True).start()
+for coroutine in (asyncio.sleep(99), task()):
+    asyncio.run_coroutine_threadsafe(coroutine, loop)
+    asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()
+    show()
+"""
+
+
+def test_a_timer_or_a_coroutine_of_the_script_may_still_make_a_missing_call():
+    shown = subprocess.check_output([sys.executable, "-c", SCHEDULES])
+    assert shown.split() == [b"False", b"True"] * 2

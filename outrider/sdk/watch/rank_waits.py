@@ -5,9 +5,11 @@ The flight recorder retires an entry when its operation has finished, on the dev
 """
 
 import contextlib
+import functools
 import json
 import re
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Iterable
@@ -71,13 +73,32 @@ def has_pending_calls() -> bool:
 
 
 def _has_own_threads(training_thread: int) -> bool:
-    """Return whether another thread runs the script's own code."""
+    """Return whether another thread runs the script's own code, or has such code scheduled."""
     return any(
-        not frame.f_code.co_filename.startswith(_LIBRARIES)
+        not frame.f_code.co_filename.startswith(_LIBRARIES) or _schedules_own_code(frame)
         for thread, top in sys._current_frames().items()
         if thread != training_thread
         for frame, _ in traceback.walk_stack(top)
     )
+
+
+def _schedules_own_code(frame: FrameType) -> bool:
+    """Return whether a frame is that of a timer or an event loop that may yet call a peer.
+
+    While these wait, the function or the coroutines that they will run are on no stack.
+    """
+    codes = []
+    if frame.f_code is threading.Timer.run.__code__:
+        function = frame.f_locals["self"].function
+        while isinstance(function, functools.partial):
+            function = function.func
+        if getattr(function, "__module__", None) == "torch.distributed.distributed_c10d":
+            return True
+        codes = [getattr(function, "__code__", None)]
+    elif frame.f_code.co_qualname == "BaseEventLoop.run_forever":
+        tasks = sys.modules["asyncio"].all_tasks(frame.f_locals["self"])
+        codes = [getattr(task.get_coro(), "cr_code", None) for task in tasks]
+    return any(code and not code.co_filename.startswith(_LIBRARIES) for code in codes)
 
 
 def _dumps(*, only_active: bool) -> list[Any]:
