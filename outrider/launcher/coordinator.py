@@ -675,6 +675,8 @@ class Coordinator:
 
     def _finish(self, code: int, reason: str, now: float) -> None:
         self.exit_code = code
+        if code and self.layout.work and not self.layout.dropped_work:
+            self.log.append(coordinator_text.unfinished_work(self.layout.work[1]))
         if reason:
             self.log.append(reason)
         finish = Finish(code=code, rank=self._failed_rank, reason=reason)

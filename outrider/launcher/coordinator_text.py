@@ -62,3 +62,11 @@ def dropped_work(place: str) -> str:
         "a restart has cut short work between two steps, such as an evaluation or an upload, and "
         f"does not repeat it, so the job ends with status 1. It was at {place}"
     )
+
+
+def unfinished_work(place: str) -> str:
+    """Warn of work that the job's end interrupts: the launcher of a requeue will not know of it."""
+    return (
+        "the job ends in work between two steps, such as an evaluation or an upload, which a start "
+        f"from its checkpoint does not repeat. It was at {place}"
+    )

@@ -12,7 +12,7 @@ from support.launchers import Start, end, plain_environment
 from support.time_limits import patient
 
 from outrider.launcher.checkpoint_use import CheckpointEvidence
-from outrider.launcher.messages import Checkpoints, Ping, RestartOrder
+from outrider.launcher.messages import Checkpoints, Leaving, Ping, RestartOrder
 from outrider.sdk.restore.dropped_work import DroppedWork
 from outrider.sdk.watch.progress import RankProgress
 from outrider.sdk.watch.skipped_code import calls_of, failed_work, is_skipped, only_waits
@@ -128,6 +128,17 @@ def test_the_work_of_a_node_counts_until_that_node_reports_its_end(has_ended: bo
     job.send("n0", RestartOrder(attempt=1, fence=9))
     job.wait(1)
     assert job.coordinator.layout.dropped_work == ("" if has_ended else "line 7")
+
+
+@pytest.mark.parametrize("work", ["", "line 7"])
+def test_work_that_a_requeue_will_skip_is_named(work: str):
+    job = SimulatedJob()
+    job.send("n1", Ping(checkpoints=Checkpoints(CheckpointEvidence.LOOKS_UP, work=work)))
+    for node in list(job.launchers):
+        job.send(node, Leaving(reason="SIGTERM"))
+    job.wait(2)
+    assert job.coordinator.exit_code == 143
+    assert ("does not repeat" in " ".join(job.coordinator.log)) == bool(work)
 
 
 def dropped_work(folder: Path, progress: RankProgress) -> DroppedWork:
