@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from collectors.agent.jobs.rank_work import TreeCounters, read_trees, use_between
+from collectors.runtime.files import read_text
 from collectors.runtime.tcp_traffic import TcpTraffic
 
 
@@ -25,9 +26,17 @@ def test_the_reads_of_a_child_and_a_stop_are_seen():
         uses = [use_between(before, read(10.0))]
         rank.send_signal(signal.SIGSTOP)
         os.waitpid(rank.pid, os.WUNTRACED)
+        read_text(f"/proc/{rank.pid}/syscall")  # returns once it has left its CPU
         uses.append(use_between(read(10.0), read(20.0)))
+        before = read(20.0)
+        rank.send_signal(signal.SIGCONT)  # as `cpulimit` does
+        while read(25.0).state != "S":
+            os.sched_yield()
+        rank.send_signal(signal.SIGSTOP)
+        os.waitpid(rank.pid, os.WUNTRACED)
+        uses.append(use_between(before, read(30.0)))
         rank.kill()
-    assert uses == ["io", "stopped"]
+    assert uses == ["io", "stopped", "idle"]
 
 
 DOWNLOAD = """

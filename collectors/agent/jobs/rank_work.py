@@ -31,6 +31,7 @@ class TreeCounters:
         state: of the rank, as in /proc/PID/stat; `t` also if it runs under a tracer.
         io_bytes, tcp_bytes: by process, and by connection; `is_complete`: all could be read.
         is_blocked: one of the processes waits in the kernel.
+        switches: how often the rank has left its CPU, also by being stopped.
     """
 
     t: float
@@ -40,6 +41,7 @@ class TreeCounters:
     tcp_bytes: dict[str, int] = field(default_factory=dict)
     is_complete: bool = True
     is_blocked: bool = False
+    switches: int = 0
 
 
 def read_trees(pids: Collection[int], now: float, proc: str = "/proc") -> dict[int, TreeCounters]:
@@ -54,8 +56,9 @@ def read_trees(pids: Collection[int], now: float, proc: str = "/proc") -> dict[i
     trees = {}
     traffic = TcpTraffic(proc)
     for root in stats.keys() & pids:
-        is_traced = _numbers(f"{proc}/{root}/status").get("TracerPid")
-        tree = trees[root] = TreeCounters(now, "t" if is_traced else stats[root][0])
+        status = _numbers(f"{proc}/{root}/status")
+        tree = trees[root] = TreeCounters(now, "t" if status.get("TracerPid") else stats[root][0])
+        tree.switches = status.get("voluntary_ctxt_switches", 0)
         members = [root]
         for pid in members:
             members += children.pop(pid, ())
@@ -77,8 +80,8 @@ def use_between(before: TreeCounters | None, after: TreeCounters) -> ProcessUse 
         return None
     if "t" in (before.state, after.state):
         return "traced"
-    if before.state == after.state == "T":
-        return "stopped"
+    if before.state == after.state == "T" and before.switches == after.switches:
+        return "stopped"  # under `cpulimit` it would have run in between
     moved = sum(count - before.io_bytes.get(pid, 0) for pid, count in after.io_bytes.items())
     moved += sum(count - before.tcp_bytes.get(name, 0) for name, count in after.tcp_bytes.items())
     if moved >= BYTES_A_SECOND_MIN * seconds:
