@@ -25,7 +25,9 @@ Fetch = tuple[int, int]
 class _Thread(threading.local):
     def __init__(self) -> None:
         self.fetches: collections.deque[Fetch] = collections.deque(maxlen=_FETCHES_MAX)
-        self.is_fetching = False
+        #: The outermost iterator that is fetching, and the last that each has asked in turn.
+        self.outer: Any = None
+        self.inner: weakref.WeakKeyDictionary[Any, weakref.ref[Any]] = weakref.WeakKeyDictionary()
         self.sources: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 
@@ -54,6 +56,11 @@ def pop_sources() -> dict[Any, int]:
     return sources
 
 
+def inner_source(iterator: Any) -> Any:
+    """Return the iterator whose batches another passes on; None: it reads its own."""
+    return found() if (found := _thread.inner.get(iterator)) else None
+
+
 def seconds_after(fetches: list[Fetch], since_ns: int) -> float:
     """Return how much of the fetches' time lies after a moment."""
     return sum(end - max(begin, since_ns) for begin, end in fetches if end > since_ns) * 1e-9
@@ -62,15 +69,17 @@ def seconds_after(fetches: list[Fetch], since_ns: int) -> float:
 def _timed(plain: Function) -> Function:
     def fetch(iterator: Any) -> Any:
         global last_end_ns  # noqa: PLW0603 - the method belongs to the whole process
-        is_nested = _thread.is_fetching
-        if not is_nested and sys.modules["torch"].is_grad_enabled():
+        outer = _thread.outer
+        if is_nested := outer is not None:
+            _thread.inner[outer] = weakref.ref(iterator)
+        elif sys.modules["torch"].is_grad_enabled():
             _thread.sources.setdefault(iterator, iterator._num_yielded)
-        _thread.is_fetching = True
+        _thread.outer = outer if is_nested else iterator
         begin = time.monotonic_ns()
         try:
             batch = plain(iterator)
         finally:
-            _thread.is_fetching = is_nested
+            _thread.outer = outer
         end = last_end_ns = time.monotonic_ns()
         if not is_nested:
             _thread.fetches.append((begin, end))

@@ -22,7 +22,7 @@ from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import loader_hooks, run_identity
 from outrider.sdk.state.frozen import freeze
 from outrider.sdk.state.generator_state import GeneratorState
-from outrider.sdk.state.loader_time import pop_sources
+from outrider.sdk.state.loader_time import inner_source, pop_sources
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.sample_order import loses_order
 from outrider.sdk.state.script_objects import (
@@ -156,6 +156,8 @@ class UnsavedState:
         self._sources = weakref.WeakSet(sources)
 
     def _is_saved(self, iterator: Any) -> bool:
+        if (inner := inner_source(iterator)) is not None and self._is_saved(inner):
+            return True
         if not loader_hooks.can_observe(self.loader):
             if iterator._dataset is self.loader.dataset:
                 return True
