@@ -525,7 +525,8 @@ class SideThread:
 
     def _exit(self, code: int, farewell: cells.ExitReason, text: str) -> None:
         """End the process from this thread: the training thread may be stuck for good."""
-        self.before_exit()
+        if code != EXIT_FENCED:  # a newer attempt owns the folder
+            self.before_exit()
         self._exit_code = code
         self._exit_reason = farewell
         self._text = text

@@ -143,7 +143,8 @@ def test_work_that_a_requeue_will_skip_is_named(work: str):
 
 def dropped_work(folder: Path, progress: RankProgress) -> DroppedWork:
     loop = SimpleNamespace(is_after_step=lambda _: True)
-    return DroppedWork(folder, 0, progress, loop, SimpleNamespace(add=lambda task: task()))
+    recorder = SimpleNamespace(add=lambda task: task(), may_write=True)
+    return DroppedWork(folder, 0, progress, loop, recorder)
 
 
 @pytest.mark.parametrize("has_own_handler", [False, True])

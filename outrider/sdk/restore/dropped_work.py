@@ -28,6 +28,8 @@ from outrider.sdk.watch.stack_reporter import format_stack
 #: Unmarked work is noted after this time, or most steps would cost a file. Seconds.
 WORK_SECONDS: float = 2.0
 _SAMPLE_SECONDS: Final = 0.5
+#: An exit waits at most this long for the work, and again for its file. Seconds.
+_EXIT_SECONDS: Final = 2.2
 _MARKED: Final = tuple(map(cells.PHASE_CODES.index, ("eval", "checkpoint")))
 _NAME: Final = re.compile(r"(\d+)\.\d+(\.dropped)?")
 
@@ -76,18 +78,23 @@ class DroppedWork:
 
     def settle(self) -> None:
         """Let work that has just begun end, or note it. For the side thread, before it exits."""
+        if not self._recorder.may_write:
+            return
         with self._lock:
             step = self._step = self._progress.finished
             until = self._progress.progress_page.end_ns / 1e9 + WORK_SECONDS
+            deadline = time.monotonic() + _EXIT_SECONDS
             while not self._file and self._progress.finished == step and (stack := self._work()):
-                if time.monotonic() >= until:
+                if (now := time.monotonic()) >= until:
                     self._note(stack)
+                elif now >= deadline:
+                    break
                 time.sleep(0.02)
             if self._file is None:
                 return
         is_written = threading.Event()
         self._recorder.add(is_written.set)
-        is_written.wait(WORK_SECONDS)
+        is_written.wait(_EXIT_SECONDS)
 
     @property
     def _is_marked(self) -> bool:

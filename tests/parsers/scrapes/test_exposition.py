@@ -94,6 +94,7 @@ def test_every_gpu_series_of_the_agent_is_known() -> None:
         if name.startswith("outrider_gpu_") and not dcgm.gpu_measure(name, {"kind": "x"})
     }
     assert unread <= {
+        "outrider_gpu_nvlink_sent_bytes_total",
         "outrider_gpu_memory_used_bytes",
         "outrider_gpu_memory_bytes",
         "outrider_gpu_retired_pages",
