@@ -49,6 +49,7 @@ from outrider.incidents import (
     RerunVerdict,
     State,
 )
+from outrider.incidents.outage_record import OutageRecord
 from outrider.metrics import AGENT_METRICS
 from outrider.model.fleet import Fleet, Node
 from outrider.model.refusals import parse_refusal
@@ -196,9 +197,10 @@ def witness_page() -> Metrics:
     """Return the leader's page with open incidents, actions and a brake."""
     counts, beats = DecisionCounts(), 0
     lost = _record("node.lost", {"node": "n2"})
+    outage = OutageRecord(job="j1", begin=0, end=30, seconds=30, phases={"down": 30}, gpu_hours=0.1)
     records = {
         "a": _record("link.errors", {"node": "n1", "nic": "mlx5_0"}),
-        "b": _record("job.hang", {"job": "j1"}),
+        "b": replace(_record("job.hang", {"job": "j1"}), outages=(outage,)),
         "d": _record("job.loss_stagnant", {"job": "j1"}),
         "c": replace(lost, detection={"total": 2.0}, recovery={"total": 9.0}),
     }
